@@ -99,6 +99,16 @@ impl Disk {
         crate::sys::cut_power(&root).expect("the file system is shut down");
     }
 
+    /// Mounts what had reached the disk before [`fail`](Self::fail); no process may use it. That is a copy of the image, because the
+    /// mount namespace of another test may still hold the failed file system.
+    pub fn restore_power(&self) {
+        self.unmount();
+        let copy = self.image.with_extension("copy");
+        run("cp", &["--sparse=always", &text(&self.image), &text(&copy)]);
+        std::fs::rename(copy, &self.image).expect("the image is replaced");
+        self.mount();
+    }
+
     /// Unmounts it; no process may use it.
     pub fn unmount(&self) {
         assert!(self.try_unmount(), "{} cannot be unmounted", text(&self.at));

@@ -1,7 +1,9 @@
-//! What the daemon, the guard and the proxy share: the clock, system calls, TLS, and processes that outlive the daemon.
+//! What the daemon, the guard and the proxy share: the clock, system calls, durable files, tasks, TLS, and processes that outlive the daemon.
 
 pub mod clock;
+pub mod durable;
 pub mod helper;
 pub mod sql;
 pub mod sys;
+pub mod task;
 pub mod tls;

@@ -261,6 +261,7 @@ fn measurements() -> Measurements {
     };
     Measurements {
         networks: None,
+        set_aside: Vec::new(),
         shared_settings: Default::default(),
         outdated: Vec::new(),
         installed_majors: None,

@@ -3,6 +3,7 @@
 
 use super::postgres_ops::PostgresOps;
 use matriarch_base::clock;
+use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
 use matriarch_core::decide::archive::{ArchiveKeeper, Store};
 use matriarch_core::decide::view;
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 /// Pause between two rounds.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -43,13 +43,7 @@ pub(super) struct ArchiveStatus {
 pub(super) struct ArchiveTask {
     input: watch::Sender<Option<Input>>,
     status: watch::Receiver<ArchiveStatus>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for ArchiveTask {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: OwnedTask,
 }
 
 impl ArchiveTask {
@@ -58,7 +52,11 @@ impl ArchiveTask {
         let (input, inputs) = watch::channel(None);
         let (publish, status) = watch::channel(ArchiveStatus::default());
         let task = runtime.spawn(run(inputs, publish, dir.join(FILE).into()));
-        Self { input, status, task }
+        Self {
+            input,
+            status,
+            _task: task.into(),
+        }
     }
 
     /// Passes on what the node loop has seen and reported. The task works only on a running server of this cluster.

@@ -9,7 +9,9 @@ use matriarch_core::cluster::{Failure, Moment, Settings, Shared, SyncMode, trans
 use matriarch_core::config::{self, Config, PostgresConfig};
 use matriarch_core::node::DesiredConfig;
 use matriarch_guard::{Guard, GuardOptions};
-use matriarch_postgres::{Beside, OperatorFiles, Postgres, Session, UpgradeData, Upstream, WorkerError};
+use matriarch_postgres::{
+    DataDirs, OperatorFiles, Postgres, Purpose, Session, SideDir, UpgradeData, Upstream, WorkerError,
+};
 use matriarch_watch::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,20 +61,21 @@ pub struct Auxiliary {
 pub(super) struct Place {
     pub(super) config: Arc<Config>,
     pub(super) section: Arc<PostgresConfig>,
-    pub(super) dirs: Beside,
+    pub(super) dirs: SideDir,
 }
 
 impl Place {
-    /// The place with this suffix, for these programs. Its guard keeps its files in `folder`.
+    /// The place for this purpose, for these programs. Its guard keeps its files in `folder`.
     pub(super) fn beside(
         config: &Config,
         section: &PostgresConfig,
-        (suffix, folder): (&'static str, PathBuf),
+        purpose: Purpose,
+        folder: PathBuf,
         port: u16,
         programs: PathBuf,
     ) -> Self {
-        let dirs = Beside::new(&section.data_dir, &config.scope, suffix);
-        let data_dir = dirs.dir();
+        let dirs = DataDirs::new(&section.data_dir, &config.scope, config.name.as_str()).place(purpose);
+        let data_dir = dirs.path().to_owned();
         let mut own = config.clone();
         own.raft.data_dir = folder;
         let mut section = section.clone();

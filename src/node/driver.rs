@@ -24,6 +24,7 @@ use crate::notify::PgbouncerStates;
 use crate::renewal::Renewal;
 use crate::vip::Hold;
 use matriarch_base::clock;
+use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
     self, Code, Condition, Facts, Failure, Moment, Monitoring, NodeRequest, PostgresState, ProxyStatus,
     Report, Settings, State, VipStatus,
@@ -129,13 +130,7 @@ pub struct NodeParts {
 /// A running operation; dropping it aborts it.
 struct Job {
     progress: watch::Receiver<Option<String>>,
-    task: JoinHandle<OperationResult>,
-}
-
-impl Drop for Job {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    task: OwnedTask<OperationResult>,
 }
 
 /// Waits for the operation's result; never returns without one.
@@ -624,7 +619,10 @@ impl Driver {
         let task = self
             .workers
             .spawn(operations::run(operation, ops, successors, sender));
-        *self.job(slot) = Some(Job { progress, task });
+        *self.job(slot) = Some(Job {
+            progress,
+            task: task.into(),
+        });
     }
 
     fn publish(&mut self, report: Arc<Report>, urgent: bool, renews: bool, seen: &Observation) {

@@ -4,7 +4,7 @@
 pub use matriarch_core::node::ledger::{DataOperation, Facts};
 use serde::Serialize;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "node.json";
@@ -139,15 +139,10 @@ impl Ledger {
     }
 }
 
-/// Replaces a small file of the daemon atomically and durably.
+/// Replaces a small file in the Raft directory `dir` atomically and durably, also if its disk is full.
 pub(in crate::node) fn write_durably(dir: &Path, path: &Path, facts: &impl Serialize) -> io::Result<()> {
     matriarch_raft::Reserve::of(dir).make_room(0);
-    let next = path.with_extension("next");
-    let mut file = File::create(&next)?;
-    file.write_all(&serde_json::to_vec(facts)?)?;
-    file.sync_all()?;
-    fs::rename(&next, path)?;
-    File::open(dir)?.sync_all()
+    matriarch_base::durable::replace_json(path, facts)
 }
 
 #[cfg(test)]

@@ -2,23 +2,26 @@
 //! not reported.
 
 use super::disk;
+use super::operations::blocking;
 use super::postgres_ops::PostgresOps;
 use matriarch_base::clock;
+use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
     Collations, Endpoint, Facts, Failure, Lsn, Measurements, MemberName, Moment, PostgresState,
-    ServerMeasurements, Settings, waits_for_standbys,
+    ServerMeasurements, SetAside, Settings, waits_for_standbys,
 };
 use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
 use matriarch_core::decide::slots::is_promotable;
 use matriarch_core::node::Observation;
-use matriarch_postgres::{self as postgres, ConfigurationFiles, Postgres, PostgresError, Probe};
+use matriarch_postgres::{
+    self as postgres, ConfigurationFiles, DataDirs, Postgres, PostgresError, Probe, SideDir,
+};
 use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// The pause between two rounds of each kind of measurement.
@@ -64,13 +67,7 @@ struct Output {
 pub(super) struct Monitor {
     input: watch::Sender<Option<Input>>,
     output: watch::Receiver<Output>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for Monitor {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: OwnedTask,
 }
 
 impl Monitor {
@@ -80,7 +77,7 @@ impl Monitor {
         Self {
             input,
             output,
-            task: runtime.spawn(run(inputs, publish)),
+            _task: runtime.spawn(run(inputs, publish)).into(),
         }
     }
 
@@ -155,7 +152,7 @@ async fn run(mut inputs: watch::Receiver<Option<Input>>, output: watch::Sender<O
             output: &output,
         };
         tokio::select! {
-            _ = async { tokio::join!(task.measure(), task.test_logins(), task.read_collations()) } => {}
+            _ = async { tokio::join!(task.measure(), task.test_logins(), task.read_collations(), task.list_side_dirs()) } => {}
             changed = inputs.changed() => if changed.is_err() { return },
         }
     }
@@ -216,6 +213,25 @@ impl Task<'_> {
                 (output.at, output.generation) = (clock::now(), memory.generation.clone())
             });
             sleep(PAUSE).await;
+        }
+    }
+
+    /// Lists the side directories. Measuring them reads every file's size, so that is repeated less often.
+    async fn list_side_dirs(&self) {
+        let (mut measured, mut due) = (Vec::new(), Moment(0));
+        while let Some(Input { config, .. }) = self.inputs.latest() {
+            match blocking(move || side_dirs(&config)).await {
+                Ok(found) => {
+                    let paths: Vec<_> = found.iter().map(|dir| dir.path().to_owned()).collect();
+                    if paths != measured || clock::now() >= due {
+                        let described = blocking(move || Ok(found.iter().map(describe).collect())).await;
+                        self.publish(|all| all.set_aside = described.unwrap_or_default());
+                        (measured, due) = (paths, clock::now().plus(SLOW_MS));
+                    }
+                }
+                Err(why) => tracing::debug!("could not list the data that is set aside: {why}"),
+            }
+            sleep(2 * PAUSE).await;
         }
     }
 
@@ -291,6 +307,33 @@ impl Task<'_> {
             read = databases;
             self.publish(|all| all.collations = Some(found));
         }
+    }
+}
+
+/// The data directories that this node keeps besides its own; blocking.
+fn side_dirs(config: &Config) -> Result<Vec<SideDir>, PostgresError> {
+    let Some(section) = &config.postgresql else {
+        return Ok(Vec::new());
+    };
+    let copy_dir = section
+        .backup
+        .as_ref()
+        .and_then(|backup| backup.copy_dir.as_deref());
+    DataDirs::new(&section.data_dir, &config.scope, config.name.as_str()).list(copy_dir)
+}
+
+/// Measures a side directory; blocking.
+fn describe(dir: &SideDir) -> SetAside {
+    let parts = dir.parts().ok();
+    let paths = || {
+        [dir.path()]
+            .into_iter()
+            .chain(parts.iter().flatten().map(|part| part.as_path()))
+    };
+    SetAside {
+        paths: paths().map(|path| path.display().to_string()).collect(),
+        bytes: parts.as_ref().and_then(|_| paths().map(disk::size_of).sum()),
+        description: dir.purpose().description().to_owned(),
     }
 }
 

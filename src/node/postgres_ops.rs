@@ -294,6 +294,8 @@ impl PostgresOps {
         }
         let postmaster = self.postgres.postmaster();
         self.remove_half_segments().await?;
+        let node_files = self.node_files();
+        blocking(move || node_files.forget()).await?;
         let mut effective = self.filter.sound(self.effective(settings)).await;
         self.filter
             .make_run_dirs(&effective, &self.settings.section.parameters)
@@ -342,6 +344,11 @@ impl PostgresOps {
     /// The copies of WAL that rewinds and reinitializations have discarded.
     pub fn discarded_wal(&self) -> postgres::DiscardedWal {
         postgres::DiscardedWal::new(self.postgres.clone(), self.settings.config.raft.data_dir.clone())
+    }
+
+    /// The files of this machine in the data directory.
+    pub(super) fn node_files(&self) -> postgres::NodeFiles {
+        postgres::NodeFiles::new(self.postgres.clone(), &self.settings.config.raft.data_dir)
     }
 
     /// Removes incomplete WAL segments that would make a start or a promotion fail; only while no WAL is received.

@@ -1,9 +1,9 @@
 //! PgBouncer's admin console. The connection is kept open, so that a command does not have to log in first.
 
+use matriarch_base::task::OwnedTask;
 use matriarch_core::config::{Pgbouncer, SocketAddress};
 use std::io;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 /// Time limit for logging in and for commands that do not wait for clients.
@@ -28,13 +28,7 @@ pub(super) struct Refusal(String);
 /// A connection to the console, or to another database of PgBouncer; dropping it closes it.
 pub(super) struct Console {
     client: Client,
-    driver: JoinHandle<()>,
-}
-
-impl Drop for Console {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
+    _driver: OwnedTask,
 }
 
 impl Console {
@@ -63,7 +57,10 @@ impl Console {
             // The next command reports the error.
             let _ = connection.await;
         });
-        Ok(Self { client, driver })
+        Ok(Self {
+            client,
+            _driver: driver.into(),
+        })
     }
 
     pub(super) fn is_open(&self) -> bool {

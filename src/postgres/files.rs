@@ -136,7 +136,11 @@ fn create_without_sync(path: &Path, text: &[u8], owner: Option<Owner>) -> Result
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn replace(path: &Path, text: &str, owner: Option<Owner>) -> Result<(), PostgresError> {
+pub(super) fn replace(
+    path: &Path,
+    text: impl AsRef<[u8]>,
+    owner: Option<Owner>,
+) -> Result<(), PostgresError> {
     let fresh = with_suffix(path, ".matriarch-tmp");
     remove_file(&fresh)?;
     create(&fresh, text, owner)?;

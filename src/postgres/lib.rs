@@ -5,6 +5,7 @@
 //!     data()         PgData      control file, signal files, the marker of its cluster
 //!     new_data()     NewData     initdb, base backup
 //!     old_data()     OldData     data directories that were moved aside
+//!     data_dirs()    DataDirs    the places and the inventory of all data directories besides its own
 //!     wal()          Wal         its end, incomplete segments, timelines
 //!     conf()         ConfFiles   postgresql.conf, pg_hba.conf, pg_ident.conf
 //!     start_check()  StartCheck  finds settings with which the server would not start
@@ -56,17 +57,21 @@ mod sys;
 mod upgrade;
 mod wal;
 
-pub use backup::{BackupCopy, CopyDir, Repository, Stanza, has_pgbackrest};
+pub use backup::{BackupCopy, Repository, Stanza, has_pgbackrest};
 pub use binaries::{PROGRAMS, Version};
 pub use conf::hba::{ClientRules, HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
 pub use conf::write::ConfFiles;
 pub use datadir::contents::PgData;
+pub use datadir::exchange::Exchange;
 pub use datadir::external_dirs::tablespaces;
 pub use datadir::new_data::NewData;
+pub use datadir::node_files::NodeFiles;
 pub use datadir::old_data::OldData;
 pub use datadir::recovery::recovery_parameters;
+pub use datadir::restore_dir::CopyDir;
+pub use datadir::side_dirs::{DataDirs, Purpose, SideDir};
 pub use error::PostgresError;
 pub use files::{as_owner, only_root_can_change};
 pub use matriarch_core::cluster::MAJORS;
@@ -89,8 +94,8 @@ pub use sql::connections::Connections;
 pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::session::Session;
 pub use upgrade::{
-    Assembly, Begin, Beside, Database, Difference, Exchange, NAME as UPGRADE_NAME, Obstacles, OperatorFiles,
-    Schemas, UpgradeData, WorkerError,
+    Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, Schemas,
+    UpgradeData, WorkerError,
 };
 pub use wal::archiver::{Archiver, Retention};
 pub use wal::damage::MissingWal;
@@ -204,6 +209,12 @@ impl Postgres {
     pub fn old_data(&self) -> OldData {
         let postgres = self.clone();
         OldData { postgres }
+    }
+
+    /// The data directories besides its own.
+    pub fn data_dirs(&self) -> DataDirs {
+        let setup = self.setup();
+        DataDirs::new(&setup.data_dir, &setup.scope, &setup.name)
     }
 
     fn external_dirs(&self) -> ExternalDirs {

@@ -188,3 +188,50 @@ async fn nothing_is_cloned_into_the_place_of_an_unmounted_volume() {
     cluster.await_streaming(2, RETURN_S).await;
     assert!(!cluster.nodes[2].log_since(since).contains("copying the data"));
 }
+
+/// PostgreSQL syncs its data directory when it starts only if that was not shut down cleanly.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copy_of_a_replica_method_survives_a_power_failure() {
+    let add_method = |cluster: &TestCluster| {
+        let node = &cluster.nodes[2];
+        let method = format!(
+            "postgresql:\n  create_replica_methods: [snapshot, basebackup]\n  snapshot:\n    no_params: true\n    \
+             command: cp -a {}/snapshot {}\n  listen",
+            node.dir.display(),
+            node.data_dir().display()
+        );
+        let text = fs::read_to_string(node.file()).unwrap();
+        fs::write(node.file(), text.replace("postgresql:\n  listen", &method)).unwrap();
+    };
+    let Some((mut cluster, primary)) = on_volumes(add_method).await else {
+        return;
+    };
+    let fill = "CREATE TABLE rows AS SELECT generate_series(1, 10000) AS i";
+    for statement in [fill, "CHECKPOINT"] {
+        cluster.nodes[primary].postgres.sql(statement).await.unwrap();
+    }
+    cluster.await_streaming(2, RETURN_S).await;
+    cluster.nodes[2].postgres.sql("CHECKPOINT").await.unwrap();
+    cluster.nodes[2].terminate();
+    cluster.nodes[2].await_exit().await;
+    let (data, snapshot) = (cluster.nodes[2].data_dir(), cluster.nodes[2].dir.join("snapshot"));
+    let moved = std::process::Command::new("mv").args([&data, &snapshot]).status();
+    assert!(moved.unwrap().success());
+    let since = cluster.nodes[2].log().len();
+    cluster.nodes[2].start();
+    cluster.await_streaming(2, RETURN_S).await;
+    assert!(
+        !cluster.nodes[2]
+            .log_since(since)
+            .contains("method snapshot failed")
+    );
+
+    cluster.disks[2].fail();
+    let since = kill(&mut cluster, 2);
+    cluster.disks[2].restore_power();
+    cluster.nodes[2].start();
+    cluster.await_streaming(2, RETURN_S).await;
+    let rows = cluster.nodes[2].postgres.sql("SELECT count(*) FROM rows").await;
+    assert_eq!(rows.as_deref(), Ok("10000"));
+    assert!(!cluster.nodes[2].log_since(since).contains("copying the data"));
+}

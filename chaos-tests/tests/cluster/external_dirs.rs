@@ -5,7 +5,7 @@ use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::node::{Node, NodeHost};
 use matriarch_chaos::{FORM_S, Options, TestCluster, writer};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 /// A node with its own directory mounted at a path that every node has.
@@ -25,6 +25,25 @@ impl NodeHost for Machine {
 fn make(path: &Path) {
     std::fs::create_dir_all(path).unwrap();
     give_to_postgres(path);
+}
+
+fn write(path: &Path, text: &str) {
+    std::fs::write(path, text).unwrap();
+    give_to_postgres(path);
+}
+
+/// Files in the data directory that differ between the nodes.
+const CREDENTIALS: [&str; 2] = ["server.crt", "tls/client.pem"];
+
+fn certificate_of(node: usize) -> String {
+    format!("-----BEGIN CERTIFICATE-----\n{node}\n-----END CERTIFICATE-----\n")
+}
+
+/// The data directory of a node of [`spread_out`], as seen from outside its mounts.
+fn data_of(cluster: &TestCluster, node: usize) -> PathBuf {
+    cluster.nodes[node]
+        .dir
+        .join(if node == 2 { "disk" } else { "disk/pg" })
 }
 
 /// Nodes 1 and 2 have a link for a data directory, node 3 a mount point; the log of all is on another disk.
@@ -75,6 +94,12 @@ async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
     let fill = "CREATE TABLE far TABLESPACE fast AS SELECT generate_series(1, 1000) AS i";
     cluster.nodes[primary].postgres.sql(fill).await.unwrap();
     let count = "SELECT count(*) FROM far";
+    for node in 0..3 {
+        make(&data_of(&cluster, node).join("tls"));
+        for name in CREDENTIALS {
+            write(&data_of(&cluster, node).join(name), &certificate_of(node));
+        }
+    }
     for node in cluster.others(primary) {
         let before = cluster.nodes[node].log().len();
         let (code, said) = cluster.nodes[node]
@@ -111,4 +136,51 @@ async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
         Ok("1000")
     );
     assert!(cluster.nodes[primary].log().contains("rewinding:"));
+    for node in 0..3 {
+        for name in CREDENTIALS {
+            let found = std::fs::read_to_string(data_of(&cluster, node).join(name)).unwrap();
+            assert_eq!(found, certificate_of(node), "{name}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_that_is_kept_in_a_mount_point_is_shown_and_survives_a_rejoin() {
+    if !nix::unistd::Uid::effective().is_root() {
+        matriarch_chaos::skipped!("mounts need root");
+        return;
+    }
+    let addresses = Addresses::take(3);
+    let mut cluster = spread_out(&addresses, Options::calm());
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_whole(FORM_S).await;
+    if primary != 2 {
+        cluster.switch_over(primary, 2).await;
+        cluster.await_whole(RETURN_S).await;
+    }
+    let (kept, rows) = (data_of(&cluster, 2).join("pgsql_tmp.kept-1"), "x".repeat(3 << 20));
+    make(&kept);
+    write(&kept.join("rows"), &rows);
+    cluster
+        .until("status shows the directory and its size", 60, async || {
+            let (_, status) = cluster.nodes[0].try_command("status").await;
+            let is_shown = |line: &str| line.contains("node3: ") && line.contains("pgsql_tmp.kept-1 (3");
+            status.lines().any(is_shown)
+        })
+        .await;
+
+    for node in [0, 1] {
+        cluster.nodes[node].postgres.cut_stream().await;
+    }
+    cluster.nodes[2]
+        .postgres
+        .sql("CREATE TABLE diverged ()")
+        .await
+        .unwrap();
+    cluster.nodes[2].kill_whole();
+    cluster.await_primary(FAILOVER_S, |i| i != 2).await;
+    cluster.nodes[2].start();
+    cluster.await_streaming(2, RETURN_S).await;
+    assert!(std::fs::read_to_string(kept.join("rows")).is_ok_and(|found| found == rows));
+    assert!(cluster.nodes[2].log().contains("could remove files of"));
 }

@@ -506,7 +506,6 @@ async fn full_lifecycle() {
         a.postgres.old_data().move_aside().unwrap().as_deref(),
         Some(aside.as_path())
     );
-    assert!(a.postgres.old_data().discard(dir.path()).is_err());
-    a.postgres.old_data().discard(&aside).unwrap();
+    a.postgres.old_data().discard_all().unwrap();
     assert_eq!(a.postgres.old_data().move_aside().unwrap(), None);
 }

@@ -183,6 +183,7 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         };
         let _ = write!(output, "\n{}", table.render());
     }
+    output.push_str(&set_aside(&health.members));
     for alike in health.conditions.chunk_by(|one, next| one.hint == next.hint) {
         for condition in alike {
             let member = condition
@@ -202,6 +203,28 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         output.push_str("\n\nThe runbook (docs/runbook.md) has a section for each code in brackets.\n");
     }
     output
+}
+
+/// The data directories that the members keep besides their own.
+fn set_aside(members: &[MemberHealth]) -> String {
+    let mut text = String::new();
+    for member in members {
+        for dir in &member.set_aside {
+            let bytes = dir.bytes.map_or_else(|| "unknown size".to_owned(), size);
+            let _ = writeln!(
+                text,
+                "  {}: {} ({bytes}): {}",
+                member.name,
+                dir.paths.join(", "),
+                dir.description
+            );
+        }
+    }
+    if text.is_empty() {
+        text
+    } else {
+        format!("\nSet aside:\n{text}")
+    }
 }
 
 fn site_row(site: &SiteHealth) -> Vec<String> {

@@ -55,7 +55,8 @@ pub use local_observations::{
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
-    ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, Usage,
+    ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, SetAside,
+    Usage,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

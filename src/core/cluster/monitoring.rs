@@ -76,6 +76,21 @@ pub struct Measurements {
     pub installed_majors: Option<Vec<u32>>,
     /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.
     pub networks: Option<Vec<String>>,
+    /// The data directories that it keeps besides its own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<SetAside>,
+}
+
+/// A data directory that a node keeps besides its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetAside {
+    /// The directory, followed by those of its tablespaces and WAL, if they are elsewhere.
+    pub paths: Vec<String>,
+    /// Their size, as of up to a minute ago; `None` if it could not be determined.
+    pub bytes: Option<u64>,
+    /// What it holds, and when it is removed.
+    pub description: String,
 }
 
 /// How much of a limited resource is in use.

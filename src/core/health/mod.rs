@@ -95,6 +95,9 @@ pub struct MemberHealth {
     /// The results of its self-tests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_tests: Option<crate::cluster::SelfTests>,
+    /// The data directories that it keeps besides its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<crate::cluster::SetAside>,
 }
 
 /// Assesses the cluster. The result is `Ok` only on recent evidence from every member.
@@ -272,6 +275,9 @@ impl<'a> Evidence<'a> {
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
             self_tests: report.and_then(|report| report.self_tests.clone()),
+            set_aside: report
+                .and_then(measurements)
+                .map_or_else(Vec::new, |all| all.set_aside.clone()),
             loss_is_survived: outage.map(Option::is_none),
         }
     }

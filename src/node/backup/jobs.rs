@@ -190,7 +190,7 @@ async fn restore(
     let work = async {
         let is_same = order.kept_by.is_some() && order.kept_by == input.report.info.incarnation;
         let is_intact = move |dir: &CopyDir| {
-            Ok(mode == RestoreMode::Cluster && dir.is_kept()? && (is_same || dir.is_apart()))
+            Ok(mode == RestoreMode::Cluster && dir.is_kept()? && (is_same || dir.is_apart()?))
         };
         let mut order = order.clone();
         let (backup, end, unreached) = match order.plan.target {
@@ -342,7 +342,7 @@ async fn serve(copy: RestoredCopy, progress: &Progress) -> Result<(), Failure> {
 
 /// Checks that `bytes` more leave the member's own server a tenth of each file system, or 10 GB.
 async fn require_space(copy: &BackupCopy, bytes: u64) -> Result<(), Failure> {
-    for (dir, usage) in copy.on_disk(|dir| Ok(disk::usage(&dir.parts()))).await?? {
+    for (dir, usage) in copy.on_disk(|dir| Ok(disk::usage(&dir.parts()?))).await?? {
         let reserve = (usage.limit / 10).min(10 << 30);
         if usage.free() < bytes.saturating_add(reserve) {
             return Err(transient!(

@@ -5,6 +5,7 @@ mod jobs;
 mod survey;
 
 use super::postgres_ops::PostgresOps;
+use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
     Failure, MemberProgress, NodeRequest, Report, RepositoryStatus, RequestResult, ResultCode, Revision,
     State, refusal, transient,
@@ -20,7 +21,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 /// What the tasks need from the node loop.
 #[derive(Clone)]
@@ -40,26 +40,17 @@ struct Input {
     primary_repository: Option<Arc<RepositoryStatus>>,
 }
 
-/// A task that ends when this is dropped.
-struct Running(JoinHandle<()>);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// The handle of the survey and of the jobs.
 pub(super) struct BackupTask {
     runtime: Handle,
     input: watch::Sender<Option<Input>>,
     status: watch::Receiver<Arc<RepositoryStatus>>,
-    jobs: BTreeMap<Revision, (Job, watch::Receiver<MemberProgress>, Running)>,
+    jobs: BTreeMap<Revision, (Job, watch::Receiver<MemberProgress>, OwnedTask)>,
     /// The settings with which each copy was made. It is removed with them, even if the node file has changed.
     copies: BTreeMap<Revision, Repository>,
     /// Whether this node has applied what the Raft leader had applied when it first answered.
     caught_up: bool,
-    _tasks: [Running; 2],
+    _tasks: [OwnedTask; 2],
 }
 
 impl BackupTask {
@@ -77,7 +68,7 @@ impl BackupTask {
             jobs: BTreeMap::new(),
             copies: BTreeMap::new(),
             caught_up: false,
-            _tasks: tasks.map(Running),
+            _tasks: tasks.map(OwnedTask::from),
         }
     }
 
@@ -135,10 +126,13 @@ impl BackupTask {
                 (
                     job.clone(),
                     progress,
-                    Running(
-                        self.runtime
-                            .spawn(jobs::run(id, job, repository, next.clone(), publish)),
-                    ),
+                    OwnedTask::from(self.runtime.spawn(jobs::run(
+                        id,
+                        job,
+                        repository,
+                        next.clone(),
+                        publish,
+                    ))),
                 )
             });
         }

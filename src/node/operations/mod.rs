@@ -197,14 +197,31 @@ async fn perform(
         Operation::Target(work) => OperationResult::Target(upgrade::run(&ops, *work).await?),
         Operation::Clone { from, history, .. } => {
             rewind::keep_discarded_wal(&ops, &history).await;
-            Box::pin(copy::copy(&ops, &from, progress)).await?
+            keeping_node_files(&ops, Box::pin(copy::copy(&ops, &from, progress))).await?
         }
         Operation::Rewind { from, history, .. } => {
             Box::pin(upgrade::cleanup::before_rewind(&ops)).await?;
             let missing = rewind::keep_discarded_wal(&ops, &history).await;
-            good(rewind::rewind(&ops, &from, missing).await)
+            good(keeping_node_files(&ops, Box::pin(rewind::rewind(&ops, &from, missing))).await)
         }
     })
+}
+
+/// Runs `work`, which replaces the contents of the data directory, and puts this machine's own files back, also after a failure.
+async fn keeping_node_files<T>(
+    ops: &PostgresOps,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let (before, after) = (ops.node_files(), ops.node_files());
+    let dir = ops.settings.config.raft.data_dir.clone();
+    blocking(move || {
+        matriarch_raft::Reserve::of(&dir).make_room(0);
+        before.save()
+    })
+    .await?;
+    let result = work.await;
+    let restored = blocking(move || after.restore()).await;
+    result.and_then(|value| restored.map(|()| value))
 }
 
 fn good(result: Result<(), impl Into<Failure>>) -> OperationResult {

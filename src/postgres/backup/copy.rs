@@ -3,11 +3,11 @@
 //! Its server is a child process of the daemon and reads none of the restored configuration files, so it does not archive, replicate, run
 //! background workers or accept connections from other machines.
 
-use super::copy_dir::{COMPLETE, CopyDir};
 use super::repository::{LONG, Repository, read_error};
 use crate::conf::syntax;
 use crate::conf::write::origins;
 use crate::datadir::control;
+use crate::datadir::restore_dir::{COMPLETE, CopyDir};
 use crate::run::Program;
 use crate::sql::connections::Connection;
 use crate::sql::session::{refused, words};
@@ -116,7 +116,7 @@ impl Repository {
     ) -> Result<(), PostgresError> {
         let this = self.clone();
         files::run_blocking(move || {
-            let mut all = CopyDir::all(&this.postgres, this.config.copy_dir.as_deref())
+            let mut all = CopyDir::all(&this.postgres, this.config.copy_dir.as_deref())?
                 .into_iter()
                 .filter(|(id, _)| is_obsolete(*id));
             all.try_for_each(|(id, dir)| {
@@ -172,7 +172,7 @@ impl BackupCopy {
         let inside = layout.is_none().then(|| {
             format!(
                 "--tablespace-map-all={}",
-                self.dir.path.join("tablespaces").display()
+                self.dir.path().join("tablespaces").display()
             )
         });
         let options = inside.into_iter().chain(is_delta.then(|| "--delta".to_owned()));
@@ -210,7 +210,7 @@ impl BackupCopy {
             ("port", self.port.to_string()),
             (
                 "hba_file",
-                self.dir.path.join("pg_hba.conf").display().to_string(),
+                self.dir.path().join("pg_hba.conf").display().to_string(),
             ),
             ("default_transaction_read_only", on(is_kept)),
             ("fsync", on(is_kept)),
@@ -386,13 +386,15 @@ impl BackupCopy {
     /// Records that recovery is complete, so that the copy survives a restart of the daemon.
     pub async fn keep(&self, description: &RestoredCopy) -> Result<(), PostgresError> {
         let text = serde_json::to_string(description).unwrap_or_default();
-        self.on_disk(move |dir| files::replace(&dir.path.join(COMPLETE), &text, dir.postgres.owner()))
+        self.on_disk(move |dir| files::replace(&dir.path().join(COMPLETE), &text, dir.postgres.owner()))
             .await
     }
 
     /// What [`keep`](Self::keep) has recorded, if it is the result of this attempt.
     pub async fn kept(&self, attempt: RestoreAttempt) -> Result<Option<RestoredCopy>, PostgresError> {
-        let text = self.on_disk(|dir| files::read(&dir.path.join(COMPLETE))).await?;
+        let text = self
+            .on_disk(|dir| files::read(&dir.path().join(COMPLETE)))
+            .await?;
         let found: Option<RestoredCopy> = text.and_then(|text| serde_json::from_str(&text).ok());
         Ok(found.filter(|copy| {
             attempt
@@ -503,7 +505,7 @@ fn configure(
     files::replace(&data.join("postgresql.conf"), &syntax::lines(&settings), owner)?;
     let superuser = &postgres.setup().superuser.username;
     files::replace(
-        &dir.path.join("pg_hba.conf"),
+        &dir.path().join("pg_hba.conf"),
         &format!("local all all trust\nhost all \"{superuser}\" samehost md5\n"),
         owner,
     )?;

@@ -159,7 +159,7 @@ impl Repository {
         }
         Ok(self
             .postgres
-            .blocking(move |postgres| adjust(postgres, &data).and_then(|()| new_data.complete(&data)))
+            .blocking(move |postgres| adjust(postgres, &data).and_then(|()| new_data.complete()))
             .await?)
     }
 

@@ -1,8 +1,8 @@
 //! Copies the data of a running server with pg_basebackup.
 
 use super::contents::set_standby_signal;
-use super::external_dirs::{CopyLayout, copy_links};
-use super::old_data::is_ours;
+use super::external_dirs::CopyLayout;
+use super::side_dirs::own_entries;
 use crate::run::Program;
 use crate::sql::conninfo::Remote;
 use crate::{NewData, PostgresError, Tablespace, UpgradeData, files};
@@ -37,7 +37,15 @@ impl NewData {
             let program = Program::new("pg_basebackup", DEADLINE).arg("-D").arg(&target);
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
-                .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"])
+                .args([
+                    "-X",
+                    "stream",
+                    "-c",
+                    "fast",
+                    "--progress",
+                    "--no-password",
+                    "--no-sync",
+                ])
                 .arg(format!("--label={}", crate::wal::archiver::CLONE_LABEL))
                 .args(layout.options.clone())
         };
@@ -62,15 +70,16 @@ impl NewData {
             self.unstage(&target, &layout).await?;
             return Err(Program::failed("pg_basebackup", finished.last_lines));
         }
-        self.complete(&target)
+        self.sync(&target).await?;
+        self.complete()
     }
 
     /// Creates the empty directory for a copy with these tablespaces, and chooses its external directories.
     pub(crate) async fn stage(&self, spaces: &[Tablespace]) -> Result<(PathBuf, CopyLayout), PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
-        let (dir, target) = (&setup.real_data_dir(), self.staging_dir());
+        let (dir, target) = (&setup.real_data_dir(), self.staging().path().to_owned());
         setup.write_pgpass(owner)?;
-        if files::names(dir)?.is_some_and(|names| names.iter().any(|name| !is_ours(name))) {
+        if !own_entries(dir)?.is_empty() {
             return Err(PostgresError::Misconfigured(format!(
                 "{} is not empty. Hint: move it aside first",
                 dir.display()
@@ -95,21 +104,13 @@ impl NewData {
         self.remove_staged(target).await
     }
 
-    /// Makes a complete copy the data directory.
-    pub(crate) fn complete(&self, target: &Path) -> Result<(), PostgresError> {
-        let (dir, owner) = (&self.postgres.setup().real_data_dir(), self.postgres.owner());
-        let (external_dirs, old_data) = (self.postgres.external_dirs(), self.postgres.old_data());
+    /// Makes the copy, which is complete and on disk, the data directory.
+    pub(crate) fn complete(&self) -> Result<(), PostgresError> {
+        let staged = self.staging();
         // The source may have had no signal file at that moment; a copy must only ever start as a standby.
-        set_standby_signal(target, true, owner)?;
-        external_dirs.install(target)?;
-        if let Some(old) = old_data.newest()? {
-            copy_links(&old, target)?;
-        }
-        if target.starts_with(dir) {
-            return self.install(target);
-        }
-        // The rename replaces an empty directory.
-        files::rename(target, dir)
+        set_standby_signal(staged.path(), true, self.postgres.owner())?;
+        self.postgres.external_dirs().install(staged.path())?;
+        staged.become_data_dir()
     }
 }
 

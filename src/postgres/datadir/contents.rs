@@ -1,12 +1,12 @@
 //! The data directory: what it holds, its signal files, and the marker of the cluster to which it belongs.
 
-use super::old_data;
+use super::side_dirs::{Purpose, own_entries};
 use crate::datadir::control;
 use crate::files::Owner;
 use crate::server::lock_files;
 use crate::{Control, DataDir, Postgres, PostgresError, binaries, files};
 use matriarch_core::config::KEPT_BY_PATRONI;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The file that names the cluster to which the data belongs.
 pub(super) const MARKER: &str = "matriarch.json";
@@ -23,7 +23,7 @@ impl PgData {
     pub fn inspect(&self) -> Result<DataDir, PostgresError> {
         let dir = self.postgres.setup().real_data_dir();
         let shown = dir.display();
-        let rewinding = files::with_suffix(&dir, ".rewinding");
+        let rewinding = self.rewinding();
         if !files::try_exists(&dir)? {
             let left = files::try_exists(&rewinding)?;
             return Ok(if left {
@@ -40,8 +40,8 @@ impl PgData {
                 "postgresql.data_dir: {shown} is not a directory. Hint: remove it"
             )));
         }
-        let mut names = files::names(&dir)?.unwrap_or_default();
-        names.retain(|name| !old_data::is_ours(name) && !lock_files::is_runtime_file(name));
+        let mut names = own_entries(&dir)?;
+        names.retain(|name| !lock_files::is_runtime_file(name));
         if names.is_empty() {
             return Ok(match self.check_owner() {
                 Ok(()) => DataDir::Empty,
@@ -107,16 +107,23 @@ impl PgData {
         let Ok(moved) = self.postgres.old_data().newest() else {
             return true;
         };
-        let dir = self.postgres.setup().real_data_dir();
         let aside = [
-            Some(dir.clone()),
-            Some(files::with_suffix(&dir, ".rewinding")),
+            Some(self.postgres.setup().real_data_dir()),
+            Some(self.rewinding()),
             moved,
         ];
         aside
             .into_iter()
             .flatten()
             .any(|dir| is_marked(&dir, &self.postgres.setup().scope))
+    }
+
+    fn rewinding(&self) -> PathBuf {
+        self.postgres
+            .data_dirs()
+            .place(Purpose::Rewinding)
+            .path()
+            .to_owned()
     }
 
     /// Writes the marker if the data has none, or that of a cluster of another name.

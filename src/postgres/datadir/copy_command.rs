@@ -1,7 +1,7 @@
 //! Has an operator's command fill the data directory: a replica method, or the restore of a backup.
 
-use super::old_data::is_ours;
-use crate::{CommandError, Control, DataDir, NewData, files};
+use super::side_dirs::own_entries;
+use crate::{CommandError, Control, DataDir, NewData, Postgres, files};
 use matriarch_core::cluster::{CopyCommand, Endpoint};
 use std::path::Path;
 use std::time::Duration;
@@ -36,6 +36,8 @@ impl NewData {
     async fn filled_by(&self, command: &CopyCommand, more: &[String]) -> Result<Control, CommandError> {
         let setup = self.postgres.setup();
         setup.write_pgpass(self.postgres.owner())?;
+        let check = |postgres: &Postgres| postgres.data_dirs().require_nothing_kept_within();
+        self.postgres.blocking(check).await?;
         let place = [
             format!("--scope={}", setup.scope),
             format!("--datadir={}", setup.data_dir.display()),
@@ -50,20 +52,24 @@ impl NewData {
             .postgres
             .run_command(&command.line, &args, &env, DEADLINE)
             .await;
-        let looked = match ran {
-            Ok(()) => self.look().await,
+        let accepted = match ran {
+            Ok(()) => self.accept().await,
             Err(why) => Err(why),
         };
-        if looked.is_err() && !command.keep_data {
+        if accepted.is_err() && !command.keep_data {
             let (new_data, dir) = (self.postgres.new_data(), setup.real_data_dir());
             files::run_blocking(move || new_data.remove_unfinished(&dir)).await?;
         }
-        looked
+        accepted
     }
 
-    async fn look(&self) -> Result<Control, CommandError> {
+    /// Checks what a command has made, and flushes it to disk.
+    async fn accept(&self) -> Result<Control, CommandError> {
         match self.postgres.inspect().await? {
-            DataDir::Present(control) => Ok(control),
+            DataDir::Present(control) => {
+                self.sync(&self.postgres.setup().real_data_dir()).await?;
+                Ok(control)
+            }
             DataDir::Absent | DataDir::Empty => Err(CommandError::NoData(
                 "the data directory is missing or empty".to_owned(),
             )),
@@ -76,9 +82,8 @@ impl NewData {
         if !files::cannot_be_renamed(dir) {
             return self.postgres.external_dirs().remove_copy(dir);
         }
-        let names = files::names(dir)?.unwrap_or_default().into_iter();
-        let left = names.filter(|name| !is_ours(name));
-        left.into_iter()
+        own_entries(dir)?
+            .into_iter()
             .try_for_each(|name| files::remove(&dir.join(name)))
     }
 }

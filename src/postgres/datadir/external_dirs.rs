@@ -13,16 +13,14 @@
 //! The links of a data directory always lead to its own data, also after it was moved aside. Every step can be interrupted
 //! at any point and repeated.
 
-use crate::Tablespace;
-use crate::{Postgres, PostgresError, files, slot_name};
+use super::side_dirs::Purpose;
+use crate::{Postgres, PostgresError, Tablespace, files};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Suffix of the subdirectory for an unfinished copy.
-const NEW: &str = ".matriarch-new";
 pub(crate) const WAL: &str = "pg_wal";
 pub(crate) const SPACES: &str = "pg_tblspc";
 
@@ -99,20 +97,6 @@ pub(crate) fn make_links_absolute(root: &Path) -> Result<(), PostgresError> {
         .try_for_each(|part| repoint_link(root, &part, &part.place))
 }
 
-/// Copies links to other directories, such as that of the server's log files, which a base backup omits.
-pub(super) fn copy_links(old: &Path, new: &Path) -> Result<(), PostgresError> {
-    for name in files::names(old)?.unwrap_or_default() {
-        let (was, path) = (old.join(&name), new.join(&name));
-        if let Ok(target) = fs::read_link(&was)
-            && was.is_dir()
-            && !files::exists(&path)
-        {
-            files::link(&target, &path)?;
-        }
-    }
-    Ok(())
-}
-
 /// Points the link to `to` atomically.
 pub(crate) fn repoint_link(root: &Path, part: &ExternalDir, to: &Path) -> Result<(), PostgresError> {
     let fresh = root.join("matriarch-link.tmp");
@@ -163,13 +147,16 @@ impl ExternalDirs {
         Ok(external_dirs(old)?.into_iter().filter_map(source).collect())
     }
 
-    /// Moves the contents of the external directories of `root` into subdirectories with this suffix and updates its links.
+    /// Moves the contents of the external directories of `root` into the subdirectories for this purpose and updates its links.
     /// A directory that another server on this machine also uses stays: that server replayed a `CREATE TABLESPACE` for the
     /// same path.
-    pub(super) fn move_aside(&self, root: &Path, suffix: &str) -> Result<(), PostgresError> {
+    pub(super) fn move_aside(&self, root: &Path, purpose: Purpose) -> Result<(), PostgresError> {
         for part in external_dirs(root)? {
             let (base_dir, own) = (self.base_dir(&part.place), self.of(root)?);
-            let (moved, new) = (self.node_dir(&base_dir, suffix), self.node_dir(&base_dir, NEW));
+            let (moved, new) = (
+                self.node_dir(&base_dir, purpose),
+                self.node_dir(&base_dir, Purpose::Staging),
+            );
             // Only directories in use, or about to be used, are moved.
             if (part.place != base_dir && part.place != new) || own.other_server_using(&base_dir).is_some() {
                 continue;
@@ -186,11 +173,15 @@ impl ExternalDirs {
         let mut last = 0;
         for part in external_dirs(root)? {
             let base_dir = self.base_dir(&part.place);
-            let prefix = self.node_dir(Path::new(""), ".moved-");
             let names = files::names(&base_dir)?.unwrap_or_default();
-            let numbers = names
-                .iter()
-                .filter_map(|name| name.strip_prefix(&*prefix.to_string_lossy())?.parse().ok());
+            let numbers = names.iter().filter_map(|name| match Purpose::of(name)? {
+                purpose @ Purpose::Moved(number)
+                    if base_dir.join(name) == self.node_dir(&base_dir, purpose) =>
+                {
+                    Some(number)
+                }
+                _ => None,
+            });
             last = numbers.fold(last, u32::max);
         }
         Ok(last)
@@ -200,7 +191,7 @@ impl ExternalDirs {
     pub(crate) fn install(&self, root: &Path) -> Result<(), PostgresError> {
         for part in external_dirs(root)? {
             let base_dir = self.base_dir(&part.place);
-            if part.place == self.node_dir(&base_dir, NEW) {
+            if part.place == self.node_dir(&base_dir, Purpose::Staging) {
                 // Only now is the version known for which the directory must be free.
                 let own = self.of(root)?;
                 own.staging_dir(&ExternalDir::new(part.link.clone(), base_dir.clone()))?;
@@ -213,31 +204,20 @@ impl ExternalDirs {
         Ok(())
     }
 
-    /// Removes a data directory that was moved aside, with its external directories.
-    pub(crate) fn remove_data(&self, root: &Path) -> Result<(), PostgresError> {
-        self.remove(root)?;
-        files::remove_tree(root)
-    }
-
-    /// Removes the external directories of `root` that are subdirectories of this node.
-    pub(crate) fn remove(&self, root: &Path) -> Result<(), PostgresError> {
-        let mut moved = external_dirs(root)?;
-        moved.retain(|part| self.base_dir(&part.place) != part.place);
-        moved.iter().try_for_each(|part| files::remove_tree(&part.place))
-    }
-
     /// Removes an unfinished copy. This node has no other data to which the links of the copy could lead.
     pub(super) fn remove_copy(&self, root: &Path) -> Result<(), PostgresError> {
         for part in external_dirs(root)? {
             let own = self.of(root)?;
-            if self.base_dir(&part.place) == part.place && own.other_server_using(&part.place).is_none() {
+            if self.base_dir(&part.place) != part.place {
+                files::remove_tree(&part.place)?;
+            } else if own.other_server_using(&part.place).is_none() {
                 for name in own.contents(&part, &part.place)? {
                     files::remove(&part.place.join(name))?;
                 }
-                files::remove_tree(&self.node_dir(&part.place, NEW))?;
+                files::remove_tree(&self.node_dir(&part.place, Purpose::Staging))?;
             }
         }
-        self.remove_data(root)
+        files::remove_tree(root)
     }
 
     /// Chooses the external directories of a copy: the operator's choice, else the previous ones of this node, else those of
@@ -326,24 +306,21 @@ impl ExternalDirs {
                 "contains {name}, which no data directory of this node references. Hint: remove it if it is no longer needed"
             ));
         }
-        Ok(self.node_dir(place, NEW))
+        Ok(self.node_dir(place, Purpose::Staging))
     }
 
     /// The subdirectory of this node in an external directory.
-    fn node_dir(&self, base_dir: &Path, suffix: &str) -> PathBuf {
-        let setup = self.postgres.setup();
-        let tag = slot_name(&format!("{}_{}", setup.scope, setup.name));
-        base_dir.join(format!("{tag}{suffix}"))
+    fn node_dir(&self, base_dir: &Path, purpose: Purpose) -> PathBuf {
+        base_dir.join(self.postgres.data_dirs().part_name(purpose))
     }
 
     /// The external directory itself, also if `place` is a subdirectory of this node in it.
     fn base_dir(&self, place: &Path) -> PathBuf {
-        let ours = self.node_dir(Path::new(""), ".");
-        let name = place.file_name().unwrap_or_default().to_string_lossy();
-        match place.parent() {
-            Some(base_dir) if name.starts_with(&*ours.to_string_lossy()) => base_dir.to_owned(),
-            _ => place.to_owned(),
-        }
+        self.postgres
+            .data_dirs()
+            .location_of(place)
+            .unwrap_or(place)
+            .to_owned()
     }
 
     /// The names in `dir` that belong to this external directory.

@@ -15,7 +15,11 @@ impl NewData {
         let (superuser, place) = (&setup.superuser, setup.real_data_dir());
         // initdb requires an empty directory, and a mount point has a lost+found.
         let in_place = files::cannot_be_renamed(&place);
-        let dir = if in_place { self.staging_dir() } else { place };
+        let dir = if in_place {
+            self.staging().path().to_owned()
+        } else {
+            place
+        };
         if in_place {
             self.remove_staged(&dir).await?;
         }
@@ -67,7 +71,7 @@ impl NewData {
         self.postgres.programs().run(program).await?;
         external_dirs.install(&dir)?;
         if in_place {
-            self.install(&dir)?;
+            self.staging().become_data_dir()?;
         }
         match self.postgres.data().inspect()? {
             DataDir::Present(control) => Ok(control.system_id),

@@ -1,10 +1,13 @@
 //! Where a new data directory is made until it is complete.
 
+use super::side_dirs::{Purpose, SideDir};
+use crate::run::Program;
 use crate::{Postgres, PostgresError, files};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::time::Duration;
 
-/// The directory of an unfinished copy inside a data directory that cannot be renamed.
-const COPY_INSIDE: &str = "data.matriarch-new";
+/// Long enough for a large database on a slow disk.
+const SYNC_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
 /// Makes a new data directory: an empty database cluster, or a copy of another server's.
 pub struct NewData {
@@ -12,31 +15,36 @@ pub struct NewData {
 }
 
 impl NewData {
-    /// Moves a complete copy from inside the data directory to its final place. `PG_VERSION` goes last: a server refuses the
-    /// directory until then.
-    pub(crate) fn install(&self, staged: &Path) -> Result<(), PostgresError> {
-        let mut names = files::names(staged)?.unwrap_or_default();
-        names.sort_by_key(|name| name == "PG_VERSION");
-        let dir = &self.postgres.setup().real_data_dir();
-        // PostgreSQL refuses a data directory that others may read, and a new mount point is readable.
-        files::copy_mode(staged, dir)?;
-        files::move_all(&names, staged, dir)?;
-        files::remove_tree(staged)
-    }
-
-    /// The directory in which a copy is made: beside the data directory, or inside it if that cannot be renamed.
-    pub(crate) fn staging_dir(&self) -> PathBuf {
-        let dir = self.postgres.setup().real_data_dir();
-        if files::cannot_be_renamed(&dir) {
-            dir.join(COPY_INSIDE)
-        } else {
-            files::with_suffix(&dir, ".matriarch-new")
-        }
+    /// The directory in which a copy is made.
+    pub(crate) fn staging(&self) -> SideDir {
+        self.postgres.data_dirs().place(Purpose::Staging)
     }
 
     /// Removes an unfinished copy on a blocking thread; this may take a while.
     pub(super) async fn remove_staged(&self, staged: &Path) -> Result<(), PostgresError> {
         let (external_dirs, staged) = (self.postgres.external_dirs(), staged.to_owned());
         files::run_blocking(move || external_dirs.remove_copy(&staged)).await
+    }
+
+    /// Flushes every file of the data directory `root`, with its tablespaces and WAL, to disk.
+    ///
+    /// Whatever fills or rewrites a data directory ends with this. Nothing depends on a program's own sync: an operator's command may
+    /// have none, an option can turn it off, and pg_rewind omits it if it has only run a crash recovery, which it does without fsync.
+    pub(crate) async fn sync(&self, root: &Path) -> Result<(), PostgresError> {
+        let program = Program::new("initdb", SYNC_DEADLINE)
+            .arg("-D")
+            .arg(root)
+            .arg("--sync-only");
+        self.postgres.programs().run(program).await?;
+        let root = root.to_owned();
+        files::run_blocking(move || {
+            let parts = super::external_dirs::external_dirs(&root)?
+                .into_iter()
+                .map(|part| part.place);
+            // A directory whose parent is not writable was not created by that program.
+            let mut created = parts.chain([root]).filter(|dir| !files::cannot_be_renamed(dir));
+            created.try_for_each(|dir| files::sync_parent(&dir))
+        })
+        .await
     }
 }

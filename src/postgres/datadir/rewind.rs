@@ -1,13 +1,14 @@
 //! Rewinds diverged data to its last common point with another server's, using pg_rewind.
 
 use super::contents::set_standby_signal;
+use super::side_dirs::Purpose;
 use crate::datadir::control;
 use crate::run::Program;
 use crate::sql::connections::query;
 use crate::sql::conninfo::Remote;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::STATEMENT_TIMEOUT;
-use crate::{Postgres, PostgresError, files};
+use crate::{Postgres, PostgresError, UpgradeData, files};
 use matriarch_core::cluster::Endpoint;
 use std::path::Path;
 use std::time::Duration;
@@ -26,6 +27,7 @@ impl Postgres {
     /// an interruption; after a failure that changed nothing, the directory is renamed back. Data that could never
     /// become consistent for lack of WAL is a failure too.
     pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
+        self.blocking(Self::prepare_side_dirs).await?;
         // Before pg_rewind replaces the configuration with the primary's.
         let read = |postgres: &Self| postgres.conf().value_in(postgres.data_dir(), "restore_command");
         let restore_command = self.blocking(read).await;
@@ -47,7 +49,23 @@ impl Postgres {
         Ok(())
     }
 
-    /// Has the primary write a record. A standby lets nobody in before it has replayed up to where the primary stood at the end of
+    /// Refuses to rewind if that could damage data that must be kept. The retired data of an upgrade is removed instead, so that no
+    /// directory remains that seems complete and is not. Blocking.
+    fn prepare_side_dirs(&self) -> Result<(), PostgresError> {
+        let dirs = self.data_dirs();
+        dirs.require_nothing_kept_within()?;
+        let retired = dirs.place(Purpose::Retired);
+        if files::try_exists(retired.path())? && !retired.is_apart()? {
+            tracing::warn!(
+                "removing {}, because pg_rewind would remove files of it",
+                retired.path().display()
+            );
+            UpgradeData::of(self).remove_retired(u64::MAX)?;
+        }
+        Ok(())
+    }
+
+    /// Has the primary write a record. A standby accepts no connections before it has replayed up to where the primary stood at the end of
     /// pg_rewind, and just after the beginning of a segment that is where its next record will end.
     async fn write_record(&self, primary: &Endpoint) -> Result<(), PostgresError> {
         const WRITE: &str = "SELECT pg_catalog.txid_current()";
@@ -79,7 +97,12 @@ impl Rewind<'_> {
         {
             return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);
         }
-        let aside = files::with_suffix(dir, ".rewinding");
+        let aside = self
+            .postgres
+            .data_dirs()
+            .place(Purpose::Rewinding)
+            .path()
+            .to_owned();
         if !files::exists(dir) {
             return Err(PostgresError::Misconfigured(format!(
                 "cannot rewind: {} does not exist",
@@ -145,6 +168,7 @@ impl Rewind<'_> {
         let program = Program::new("pg_rewind", DEADLINE)
             .arg("-D")
             .arg(dir)
+            .arg("--no-sync")
             .env("PGOPTIONS", self.postgres.version().without_timeouts());
         let setup = self.postgres.setup();
         let program = setup
@@ -165,7 +189,12 @@ impl Rewind<'_> {
         let watch = |line: &str| changed |= line.contains(POINT_OF_NO_RETURN);
         let finished = self.postgres.programs().watch(program, |_| (), watch).await;
         match finished {
-            Ok(finished) if finished.success => Ok(()),
+            Ok(finished) if finished.success => self
+                .postgres
+                .new_data()
+                .sync(dir)
+                .await
+                .map_err(|why| (why, true)),
             Ok(finished) => Err((Program::failed("pg_rewind", finished.last_lines), changed)),
             Err(why) => Err((why, true)),
         }

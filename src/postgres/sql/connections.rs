@@ -5,12 +5,12 @@ use super::routes::{Route, routes};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::spare_connections::{Purpose, SpareConnections};
 use crate::{Postgres, PostgresError, Probe};
+use matriarch_base::task::OwnedTask;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 use tokio_postgres::{Client, Row, Statement};
 
@@ -221,14 +221,17 @@ pub(crate) async fn query(
 /// A client and the task that serves its connection; closed when dropped.
 pub struct Connection {
     client: Client,
-    task: JoinHandle<()>,
+    _task: OwnedTask,
 }
 
 impl Connection {
     /// Spawns the task that serves a new connection. The client reports the end of the connection to its user.
     pub(crate) fn spawn((client, connection): (Client, impl Future + Send + 'static)) -> Self {
         let task = tokio::spawn(async move { drop(connection.await) });
-        Self { client, task }
+        Self {
+            client,
+            _task: task.into(),
+        }
     }
 
     /// Runs statements that take no parameters.
@@ -253,12 +256,6 @@ impl std::ops::Deref for Connection {
 
     fn deref(&self) -> &Client {
         &self.client
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

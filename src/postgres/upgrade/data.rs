@@ -1,7 +1,7 @@
 //! The files of a target instance: made by pg_upgrade, exchanged with the first one's, removed.
 
 use super::rehearsal::PGOPTIONS;
-use super::{Beside, Contents, Exchange, SHORT};
+use super::{Contents, SHORT};
 use crate::datadir::contents::set_standby_signal;
 use crate::datadir::external_dirs::external_dirs;
 use crate::run::Program;
@@ -10,7 +10,7 @@ use crate::sql::conninfo::quoted;
 use crate::sql::routes;
 use crate::wal::end::segment_name;
 use crate::wal::timelines::history_path;
-use crate::{Postgres, PostgresError, Tablespace, binaries, files};
+use crate::{Exchange, Postgres, PostgresError, Purpose, SideDir, Tablespace, binaries, files};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
 use tokio::sync::watch;
@@ -23,9 +23,7 @@ use std::time::Duration;
 /// pg_upgrade copies or links every file, and restores the schema.
 const UPGRADE: Duration = Duration::from_secs(24 * 3_600);
 
-/// Suffix of the data directory that an upgrade has put out of service.
-const RETIRED: &str = ".retired";
-/// The file in it that says since when, in milliseconds since 1970.
+/// The file in retired data that says since when it is retired, in milliseconds since 1970.
 const RETIRED_AT: &str = "matriarch.retired";
 /// How long it is kept, ms.
 const KEPT_MS: u64 = 24 * 3_600_000;
@@ -122,7 +120,7 @@ impl UpgradeData {
     /// Makes this data directory, which is `place`, a base backup of a server with these tablespaces.
     pub async fn clone_from(
         &self,
-        place: &Beside,
+        place: &SideDir,
         (from, spaces): (&Endpoint, &[Tablespace]),
         progress: watch::Sender<Option<String>>,
     ) -> Result<(), PostgresError> {
@@ -309,7 +307,7 @@ impl UpgradeData {
     }
 
     /// Removes the data directory of a target instance, and ends a server that an interrupted pg_upgrade has left there. Blocking.
-    pub fn remove_data(&self, place: &Beside) -> Result<(), PostgresError> {
+    pub fn remove_data(&self, place: &SideDir) -> Result<(), PostgresError> {
         let (dir, postmaster) = (self.postgres.setup().real_data_dir(), self.postgres.postmaster());
         let until = clock::now().plus(10_000);
         while let Some(pid) = postmaster.running()? {
@@ -320,24 +318,22 @@ impl UpgradeData {
             let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
             std::thread::sleep(Duration::from_millis(20));
         }
-        shared_memory::free(&dir);
-        files::remove_tree(&self.postgres.new_data().staging_dir())?;
+        files::remove_tree(self.postgres.new_data().staging().path())?;
         // The remains of an interrupted removal must not look like a data directory.
         files::remove_file(&dir.join("global/pg_control"))?;
-        place.remove_parts()?;
         if files::try_exists(&dir.join("pg_tblspc"))? {
             files::make_private_dir(&dir.join("pg_tblspc"), self.postgres.owner())?;
         }
-        files::remove_tree(&dir)
+        place.remove()
     }
 
     /// Where the data that an upgrade has put out of service is kept.
     pub fn retired_dir(&self) -> PathBuf {
-        self.retired().dir()
+        self.retired().path().to_owned()
     }
 
-    fn retired(&self) -> Beside {
-        Beside::new(self.postgres.data_dir(), &self.postgres.setup().scope, RETIRED)
+    fn retired(&self) -> SideDir {
+        self.postgres.data_dirs().place(Purpose::Retired)
     }
 
     /// Moves the data of this server's stopped second one there. Blocking.

@@ -10,7 +10,8 @@
 //! as it was, whenever that is interrupted. A standby that has written out the primary's last checkpoint has the same tables, and needs
 //! only the rest; PostgreSQL's manual describes the same with `rsync --hard-links`. Files are touched as their owner, and that blocks.
 
-use super::{Beside, Contents, SHORT, UpgradeData};
+use super::{Contents, SHORT, UpgradeData};
+use crate::SideDir;
 use crate::datadir::external_dirs::{SPACES, WAL, external_dirs};
 use crate::sql::session::parse_lsn;
 use crate::wal::end::segment_of;
@@ -67,7 +68,7 @@ impl UpgradeData {
     /// `decoded` it also gets the replication slots and the WAL from there on, from which pg_upgrade sees whether their consumers lack anything.
     pub fn link_from(
         &self,
-        place: &Beside,
+        place: &SideDir,
         first: &Postgres,
         tables: &HashSet<PathBuf>,
         decoded: Option<Lsn>,
@@ -101,7 +102,7 @@ impl UpgradeData {
                 Some((dir, _)) => dir != "pg_replslot" || decoded.is_some(),
             }
         };
-        place.create(&self.postgres)?;
+        place.create(self.postgres.owner())?;
         as_owner("create hard links to the data", to, || {
             for (path, meta) in walk(first, &is_needed)? {
                 let (old, new) = (from.join(&path), to.join(&path));
@@ -211,8 +212,8 @@ pub struct Assembly {
 
 impl Assembly {
     /// Begins in the data directory of this server, which is `place` and must not exist.
-    pub fn new(place: &Beside, second: &Postgres) -> Result<Self, PostgresError> {
-        place.create(second)?;
+    pub fn new(place: &SideDir, second: &Postgres) -> Result<Self, PostgresError> {
+        place.create(second.owner())?;
         Ok(Self {
             dir: second.data_dir().to_owned(),
             head: Vec::new(),

@@ -6,7 +6,7 @@
 //! | `obstacles`, `rehearsal` | what prevents an upgrade: known cases, and whatever a trial finds |
 //! | `freeze`, `replication` | the upgrade's objects in each database, and the rows that follow |
 //! | `schema`, `globals`, `compare` | compare both versions and carry differences over: objects, roles, rows |
-//! | `data`, `places`, `operator_files` | make and exchange the directories, with the operator's configuration |
+//! | `data`, `operator_files` | make and exchange the directories, with the operator's configuration |
 //! | `links` | two directories share their tables, for an upgrade in place |
 
 mod compare;
@@ -16,7 +16,6 @@ mod globals;
 mod links;
 mod obstacles;
 mod operator_files;
-mod places;
 mod rehearsal;
 mod replication;
 mod schema;
@@ -25,7 +24,6 @@ pub use data::UpgradeData;
 pub use links::{Assembly, Difference};
 pub use obstacles::Obstacles;
 pub use operator_files::OperatorFiles;
-pub use places::{Beside, Exchange};
 pub use replication::{Begin, WorkerError};
 pub use schema::Schemas;
 

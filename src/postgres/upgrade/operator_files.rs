@@ -5,7 +5,7 @@
 
 use crate::conf::syntax;
 use crate::conf::syntax::{Setting, settings};
-use crate::datadir::old_data::is_ours;
+use crate::datadir::side_dirs::is_side_entry;
 use crate::{Postgres, PostgresError, files};
 use matriarch_core::config::is_unknown_to;
 use std::fs::{self, Metadata};
@@ -141,7 +141,7 @@ impl OperatorFiles {
             let plain = name
                 .trim_end_matches(".matriarch-tmp")
                 .trim_end_matches(".backup");
-            if !is_ours(&name) && !PRODUCED.split_whitespace().any(|produced| produced == plain) {
+            if !is_side_entry(&name) && !PRODUCED.split_whitespace().any(|produced| produced == plain) {
                 // One that PostgreSQL's user cannot read is of no use to the server, and must not keep it from starting.
                 if let Err(why) = self.carry(&self.0.data_dir().join(&name), &to.join(&name), takes) {
                     tracing::warn!("could not copy {name} to the data directory of the other version: {why}");

@@ -4,7 +4,7 @@ use super::site::{Server, Site, timed, until};
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::processes;
 use matriarch_core::cluster::{CopyId, Revision, Timeline};
-use matriarch_postgres::{CopyDir, DataDir, Postgres, Probe};
+use matriarch_postgres::{CopyDir, DataDir, NodeFiles, Postgres, Probe};
 use std::path::Path;
 
 /// A primary that wrote on after its standby was promoted without it; it is down, the new one serves on timeline 3.
@@ -215,13 +215,10 @@ async fn an_interrupted_rewind_leaves_no_startable_data_directory() {
     assert!(aside.exists() && !inside.exists());
     old.copy(&new).await.unwrap();
     assert!(old.data_dir().join("standby.signal").exists());
-    old.postgres.old_data().discard(&aside).unwrap();
+    old.postgres.old_data().discard_all().unwrap();
+    assert!(!aside.exists());
     old.follow(&new).await;
     assert_same_rows(&new, &old).await;
-    assert!(
-        old.postgres.old_data().discard(&dir).is_err(),
-        "what was not put aside is not removed"
-    );
 }
 
 #[tokio::test]
@@ -359,6 +356,8 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
 
     // Another copy goes where the first one was, whatever an interrupted attempt has left there.
     standby.postgres = standby.postgres.renewed(usual);
+    let node_files = NodeFiles::new(standby.postgres.clone(), site.path());
+    node_files.save().unwrap();
     let aside = standby.postgres.old_data().move_aside().unwrap().unwrap();
     assert!(
         aside.join("pg_wal/archive_status").exists(),
@@ -388,6 +387,7 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
     standby.postgres.old_data().hollow().unwrap();
     assert!(!aside.join("base").exists());
     standby.copy(&primary).await.unwrap();
+    node_files.restore().unwrap();
     standby.postgres.old_data().discard_all().unwrap();
     standby.follow(&primary).await;
     assert_eq!(standby.number(count).await, 1000);
@@ -453,9 +453,9 @@ async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
         assert!(!data.join("PG_VERSION").exists());
         first.install(&second, Timeline(1)).is_ok()
     });
-    let stand_in = first.parts()[0].join("data/PG_VERSION");
+    let stand_in = first.path().join("data/PG_VERSION");
     std::fs::copy(data.join("PG_VERSION"), &stand_in).unwrap();
-    let kept = third.parts()[0].join("data");
+    let kept = third.path().join("data");
     std::fs::create_dir_all(&kept).unwrap();
     [kept.parent().unwrap(), &kept]
         .into_iter()

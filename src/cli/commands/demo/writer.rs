@@ -2,11 +2,12 @@
 
 use super::setup::{DemoNode, Workspace};
 use matriarch_base::clock;
+use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::Moment;
 use matriarch_watch::Latest;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, Config, NoTls};
 
@@ -39,7 +40,7 @@ pub(super) struct WriteStats {
 /// The running client; it stops when this value is dropped.
 pub(super) struct TestWriter {
     stats: watch::Receiver<WriteStats>,
-    task: JoinHandle<()>,
+    _task: OwnedTask,
 }
 
 impl TestWriter {
@@ -52,18 +53,12 @@ impl TestWriter {
         let (sender, stats) = watch::channel(WriteStats::default());
         Self {
             stats,
-            task: tokio::spawn(write_for_ever(hosts, sender)),
+            _task: tokio::spawn(write_for_ever(hosts, sender)).into(),
         }
     }
 
     pub(super) fn stats(&self) -> WriteStats {
         self.stats.latest()
-    }
-}
-
-impl Drop for TestWriter {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -22,10 +22,10 @@ use matriarch_core::cluster::{Failure, RecoveryTarget};
 use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
-use std::io::{ErrorKind, Write};
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 const SECRET_BYTES: usize = 24;
@@ -753,20 +753,7 @@ fn read(file: &Path) -> Result<String, CliError> {
 
 /// Writes a file that only its owner can read, whole or not at all.
 fn write(file: &Path, text: &str) -> Result<(), CliError> {
-    let new = file.with_extension("new");
-    let mut options = File::options();
-    let opened = options
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new);
-    let written = opened.and_then(|mut opened| {
-        opened.write_all(text.as_bytes())?;
-        opened.sync_all()?;
-        fs::rename(&new, file)
-    });
-    written.map_err(|why| CliError::file(file, why))
+    matriarch_base::durable::replace(file, text.as_bytes()).map_err(|why| CliError::file(file, why))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::TargetHandle;
 use super::record::folder;
-use super::target::{COPY, SCRATCH, TARGET, Target};
+use super::target::Target;
 use matriarch_core::cluster::{
     Failure, RequestResult, ResultCode, Settings, Upgrade, UpgradePhase, permanent, transient,
 };
@@ -16,7 +16,7 @@ use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::procedure::upgrade::check_versions;
 use matriarch_postgres::{
-    Beside, Obstacles, OperatorFiles, Postgres, Session, Trial, UpgradeData, tablespaces,
+    DataDirs, Obstacles, OperatorFiles, Postgres, Purpose, Session, Trial, UpgradeData, tablespaces,
 };
 use serde_json::json;
 use std::path::Path;
@@ -73,7 +73,7 @@ pub(super) async fn check(
         };
         let scratch = Target {
             handle: TargetHandle::default(),
-            suffixes: SCRATCH,
+            is_rehearsal: true,
             ..Target::new(ops, upgrade, settings.clone())
         };
         scratch.remove_scratch().await?;
@@ -134,7 +134,7 @@ pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Res
     if let Some(why) = untested_version(to) {
         let mut setup = main.setup().clone();
         setup.bin_dir = Some(UpgradeData::of(main).programs_of(to)?);
-        setup.data_dir = setup.data_dir.join(SCRATCH.0);
+        setup.data_dir = setup.data_dir.join(".rehearsal-new");
         found.blocks.extend(
             Postgres::new(setup)?
                 .self_test()
@@ -216,7 +216,8 @@ pub(super) async fn try_rules(target: &Target) -> Result<(), Failure> {
 /// Names a directory of somebody else's where the upgrade would make its own.
 pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<String> {
     let is_ours = |place: &Path| folder(config).exists() || place.join(OperatorFiles::DIGEST).exists();
-    let places = [TARGET, COPY].map(|suffix| Beside::new(&section.data_dir, &config.scope, suffix).dir());
+    let dirs = DataDirs::new(&section.data_dir, &config.scope, config.name.as_str());
+    let places = [Purpose::Target, Purpose::Upgrading].map(|purpose| dirs.place(purpose).path().to_owned());
     let found = places.iter().find(|place| place.exists() && !is_ours(place))?;
     Some(format!(
         "{} already exists, and the upgrade needs that path. Hint: move it away",

@@ -1,23 +1,24 @@
 //! The operations that also run when there is no upgrade: the inspection of the target instance, and its removal.
 
 use super::record;
-use super::target::{COPY, TARGET, control};
+use super::target::control;
 use crate::node::auxiliary::{Auxiliary, Place};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, transient};
 use matriarch_core::procedure::upgrade::duty::{Disposal, TargetObservation, TargetOutcome};
-use matriarch_postgres::{Session, UpgradeData};
+use matriarch_postgres::{Purpose, Session, UpgradeData};
 
-/// The place of whatever data is in the directory with this suffix; no server is started there.
-pub(super) fn existing(ops: &PostgresOps, suffix: &'static str) -> Place {
+/// The place of whatever data is in the directory for this purpose; no server is started there.
+pub(super) fn existing(ops: &PostgresOps, purpose: Purpose) -> Place {
     let (config, section) = (&ops.settings.config, &ops.settings.section);
     let programs = UpgradeData::of(&ops.postgres).programs_dir();
     Place::beside(
         config,
         section,
-        (suffix, record::folder(config)),
+        purpose,
+        record::folder(config),
         section.listen.port,
         programs,
     )
@@ -25,7 +26,7 @@ pub(super) fn existing(ops: &PostgresOps, suffix: &'static str) -> Place {
 
 /// Reads the control file and the record of the target instance.
 pub(super) async fn inspect(ops: &PostgresOps) -> TargetObservation {
-    let place = existing(ops, TARGET);
+    let place = existing(ops, Purpose::Target);
     let data = async {
         if !place.has_data()? {
             return Ok(None);
@@ -44,14 +45,14 @@ pub(super) async fn inspect(ops: &PostgresOps) -> TargetObservation {
 pub(super) async fn detach(ops: &PostgresOps, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
     match slot.take() {
         Some(instance) => instance.leave().await,
-        None => existing(ops, TARGET).attach().await?.leave().await,
+        None => existing(ops, Purpose::Target).attach().await?.leave().await,
     }
 }
 
 /// Removes a target instance from whose directories pg_rewind is about to remove files. It is built again.
 pub(in crate::node) async fn before_rewind(ops: &PostgresOps) -> Result<(), Failure> {
-    let (config, target) = (&ops.settings.config, existing(ops, TARGET));
-    if !record::folder(config).exists() || target.dirs.is_apart() {
+    let (config, target) = (&ops.settings.config, existing(ops, Purpose::Target));
+    if !record::folder(config).exists() || target.dirs.is_apart()? {
         return Ok(());
     }
     detach(ops, &mut *ops.target.lock().await?).await?;
@@ -102,7 +103,7 @@ pub(super) async fn dispose(
 ) -> Result<(), Failure> {
     ops.target.say("cleaning up");
     detach(ops, slot).await?;
-    let (main, target) = (UpgradeData::of(&ops.postgres), existing(ops, TARGET));
+    let (main, target) = (UpgradeData::of(&ops.postgres), existing(ops, Purpose::Target));
     match disposal {
         Disposal::Keep(why) => return Err(why),
         Disposal::Retire => {
@@ -116,7 +117,7 @@ pub(super) async fn dispose(
         }
         Disposal::Remove => target.remove_data().await?,
     }
-    existing(ops, COPY).remove_data().await?;
+    existing(ops, Purpose::Upgrading).remove_data().await?;
     let dir = record::folder(&ops.settings.config);
     std::fs::remove_dir_all(&dir).map_err(|why| transient!("could not remove {}: {why}", dir.display()))
 }

@@ -4,7 +4,7 @@
 //! Interrupted before the entry, the primary starts again as it was. An exchange happens completely or not at all, and is decided anew
 //! from what is on disk.
 
-use super::target::{TARGET, Target};
+use super::target::Target;
 use super::{check, cleanup, record};
 use crate::node::auxiliary::Auxiliary;
 use crate::node::operations::{blocking, demote};
@@ -13,7 +13,7 @@ use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, Lsn, Revision, UpgradeRequest, permanent, transient};
 use matriarch_core::node::{DesiredConfig, VersionChange};
 use matriarch_core::procedure::upgrade::duty::Stage;
-use matriarch_postgres::{Database, OperatorFiles, PostgresError, Session, UpgradeData};
+use matriarch_postgres::{Database, OperatorFiles, PostgresError, Purpose, Session, UpgradeData};
 use matriarch_watch::Latest;
 use std::sync::Arc;
 use std::time::Duration;
@@ -383,7 +383,7 @@ pub(in crate::node) async fn exchange(ops: &PostgresOps, generation: Revision) -
     let slot = &mut *ops.target.lock().await?;
     let next = match slot {
         Some(instance) => instance.ops.postgres.clone(),
-        None => cleanup::existing(ops, TARGET).postgres()?,
+        None => cleanup::existing(ops, Purpose::Target).postgres()?,
     };
     let (config, main, other) = (
         ops.settings.config.clone(),

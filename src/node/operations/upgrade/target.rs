@@ -9,18 +9,12 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::config::{Config, PostgresConfig, effective};
 use matriarch_core::procedure::upgrade::duty::{Stage, TargetRecord};
-use matriarch_postgres::{Control, OperatorFiles, Postgres, ServerConf, Session, UpgradeData, Upstream};
+use matriarch_postgres::{
+    Control, OperatorFiles, Postgres, Purpose, ServerConf, Session, UpgradeData, Upstream,
+};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use tokio::net::TcpListener;
-
-/// Suffix of the target instance's data directory.
-pub(super) const TARGET: &str = ".second";
-/// Suffix of the copy that pg_upgrade begins with.
-pub(super) const COPY: &str = ".upgrading";
-
-/// The same two of a rehearsal.
-pub(super) const SCRATCH: (&str, &str) = (".rehearsal-new", ".rehearsal-old");
 
 /// The inputs of one operation.
 pub(super) struct Target {
@@ -33,8 +27,8 @@ pub(super) struct Target {
     pub(super) main: PostgresOps,
     /// A session with that instance, which delays no probe.
     pub(super) session: Session,
-    /// The suffixes of the target instance and of the copy.
-    pub(super) suffixes: (&'static str, &'static str),
+    /// Whether it works on the scratch directories of a rehearsal.
+    pub(super) is_rehearsal: bool,
 }
 
 impl Target {
@@ -47,7 +41,7 @@ impl Target {
             upgrade,
             main: ops.clone(),
             session: Session::new(&ops.postgres),
-            suffixes: (TARGET, COPY),
+            is_rehearsal: false,
         }
     }
 
@@ -84,22 +78,33 @@ impl Target {
 
     /// The place of the target instance.
     pub(super) fn place(&self) -> Result<Place, Failure> {
-        self.beside(self.suffixes.0, self.upgrade.target)
+        let purpose = if self.is_rehearsal {
+            Purpose::RehearsalTarget
+        } else {
+            Purpose::Target
+        };
+        self.beside(purpose, self.upgrade.target)
     }
 
     /// The place of the copy that pg_upgrade begins with.
     pub(super) fn place_of_copy(&self) -> Result<Place, Failure> {
-        self.beside(self.suffixes.1, self.upgrade.serving)
+        let purpose = if self.is_rehearsal {
+            Purpose::RehearsalSource
+        } else {
+            Purpose::Upgrading
+        };
+        self.beside(purpose, self.upgrade.serving)
     }
 
-    fn beside(&self, suffix: &'static str, major: u32) -> Result<Place, Failure> {
+    fn beside(&self, purpose: Purpose, major: u32) -> Result<Place, Failure> {
         let programs = UpgradeData::of(&self.main.postgres).programs_of(major)?;
         // In place, only pg_upgrade starts servers. They listen nowhere, but need a number.
         let port = self.upgrade.port.unwrap_or(self.section.listen.port);
         Ok(Place::beside(
             &self.config,
             &self.section,
-            (suffix, record::folder(&self.config)),
+            purpose,
+            record::folder(&self.config),
             port,
             programs,
         ))
@@ -210,12 +215,14 @@ impl Target {
         record::remove(&self.config)?;
         self.handle.0.offer.send_replace(None);
         make_folder(&record::folder(&self.config))?;
-        let old = cleanup::existing(&self.main, TARGET);
+        let old = cleanup::existing(&self.main, Purpose::Target);
         if slot.is_some() || old.has_data()? {
             cleanup::detach(&self.main, slot).await?;
         }
         old.remove_data().await?;
-        cleanup::existing(&self.main, COPY).remove_data().await
+        cleanup::existing(&self.main, Purpose::Upgrading)
+            .remove_data()
+            .await
     }
 
     /// Writes restartpoints on both standbys of this node. A failure only makes their stop longer.

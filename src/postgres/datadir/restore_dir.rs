@@ -1,31 +1,19 @@
-//! The directory of a copy, and the exchange of its data with the member's own. Everything here blocks.
+//! The side directory of a restored copy, and the moves between it and the member's own data. Everything here blocks.
 //!
-//! ```text
-//!   <parent>/matriarch-copy.<scope>.<name>.<id>/data            beside the data directory
-//!   <data_dir>/pgsql_tmp.matriarch/pgsql_tmp.matriarch-copy...  instead, if the data directory is a mount point
-//!   <tablespace or WAL directory>/pgsql_tmp.matriarch-copy...   the other parts of a copy that goes into production
-//! ```
-//!
-//! So every part is on the file system where it will be used, and an exchange only renames. pgBackRest, pg_basebackup and pg_rewind do
-//! not copy names that begin with `pgsql_tmp`. An exchange moves PostgreSQL's data and nothing else: configuration files, certificates
-//! and logs stay where they are.
+//! Only PostgreSQL's data moves: configuration files, certificates and logs stay where they are.
 
-use crate::datadir::external_dirs::{
-    ExternalDir, SPACES, WAL, external_dirs, make_links_absolute, repoint_link,
-};
+use super::external_dirs::{ExternalDir, SPACES, WAL, external_dirs, make_links_absolute, repoint_link};
+use super::side_dirs::{Purpose, SideDir, location};
 use crate::server::processes::kill_orphans;
 use crate::{Postgres, PostgresError, Tablespace, files, free_memory_below};
 use matriarch_core::cluster::{CopyId, Timeline};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The directory of the copies inside a data directory that has a file system of its own.
-pub(crate) const COPIES_INSIDE: &str = "pgsql_tmp.matriarch";
-const HIDDEN: &str = "pgsql_tmp.";
 /// The file that says that the member's former data has been moved here completely, and has not run since.
 const KEPT: &str = "kept";
 /// The file that describes a copy whose recovery is complete.
-pub(super) const COMPLETE: &str = "complete.json";
+pub(crate) const COMPLETE: &str = "complete.json";
 const VERSION: &str = "PG_VERSION";
 /// The data in a data directory, besides the directories whose names begin with `pg_`.
 const DATA: [&str; 7] = [
@@ -41,75 +29,59 @@ const DATA: [&str; 7] = [
 /// The directory of one copy; it need not exist.
 #[derive(Clone)]
 pub struct CopyDir {
-    pub(super) postgres: Postgres,
-    pub(super) path: PathBuf,
-    /// The name of its subdirectory in tablespace and WAL directories.
-    part_name: String,
+    pub(crate) postgres: Postgres,
+    side: SideDir,
 }
 
 impl CopyDir {
-    /// The place of a copy that can be exchanged with the member's data.
+    /// The place of a copy that can replace the member's data.
     pub fn for_production(postgres: &Postgres, id: CopyId) -> Self {
-        let dir = postgres.setup().real_data_dir();
-        let beside = Self::within(postgres, None, id);
-        match files::cannot_be_renamed(&dir) {
-            true => Self {
-                path: dir.join(COPIES_INSIDE).join(&beside.part_name),
-                ..beside
-            },
-            false => beside,
+        Self {
+            postgres: postgres.clone(),
+            side: postgres.data_dirs().place(Purpose::Restore(id)),
         }
     }
 
-    /// The place of another copy, in `parent` or beside the data directory. Several members may share that directory.
+    /// The place of another copy, in `parent` or beside the data directory.
     pub fn within(postgres: &Postgres, parent: Option<&Path>, id: CopyId) -> Self {
-        let (name, data_dir) = (
-            format!("{}{id}", prefix(postgres)),
-            postgres.setup().real_data_dir(),
-        );
         Self {
             postgres: postgres.clone(),
-            path: parent.or(data_dir.parent()).unwrap_or(Path::new("/")).join(&name),
-            part_name: format!("{HIDDEN}{name}"),
+            side: postgres.data_dirs().place_for_reading(id, parent),
         }
     }
 
     /// The copies on disk; `parent` is `backup.copy_dir`.
-    pub fn all(postgres: &Postgres, parent: Option<&Path>) -> Vec<(CopyId, Self)> {
-        let (data_dir, prefix) = (postgres.setup().real_data_dir(), prefix(postgres));
-        let inside = data_dir.join(COPIES_INSIDE);
-        let mut found = Vec::new();
-        for dir in [parent, data_dir.parent(), Some(&inside)].into_iter().flatten() {
-            for name in files::names(dir).ok().flatten().unwrap_or_default() {
-                let id = name
-                    .trim_start_matches(HIDDEN)
-                    .strip_prefix(&prefix)
-                    .and_then(CopyId::parse);
-                found.extend(id.map(|id| {
-                    (
-                        id,
-                        Self {
-                            path: dir.join(&name),
-                            ..Self::within(postgres, None, id)
-                        },
-                    )
-                }));
-            }
-        }
-        found
+    pub fn all(postgres: &Postgres, parent: Option<&Path>) -> Result<Vec<(CopyId, Self)>, PostgresError> {
+        let copy = |side: SideDir| match side.purpose() {
+            Purpose::Restore(id) => Some((
+                id,
+                Self {
+                    postgres: postgres.clone(),
+                    side,
+                },
+            )),
+            _ => None,
+        };
+        Ok(postgres
+            .data_dirs()
+            .list(parent)?
+            .into_iter()
+            .filter_map(copy)
+            .collect())
     }
 
-    pub(super) fn data(&self) -> PathBuf {
-        self.path.join("data")
+    /// The directory itself.
+    pub fn path(&self) -> &Path {
+        self.side.path()
+    }
+
+    pub(crate) fn data(&self) -> PathBuf {
+        self.side.data()
     }
 
     /// Its directory, and its external ones.
-    pub fn parts(&self) -> Vec<PathBuf> {
-        let external = external_dirs(&self.data())
-            .unwrap_or_default()
-            .into_iter()
-            .map(|part| part.place);
-        [self.path.clone()].into_iter().chain(external).collect()
+    pub fn parts(&self) -> Result<Vec<PathBuf>, PostgresError> {
+        Ok([vec![self.path().to_owned()], self.side.parts()?].concat())
     }
 
     /// Whether it has the files of a database cluster, complete or not.
@@ -119,27 +91,27 @@ impl CopyDir {
 
     /// Whether the member's data was moved here, and has not run since.
     pub fn is_kept(&self) -> Result<bool, PostgresError> {
-        files::try_exists(&self.path.join(KEPT))
+        files::try_exists(&self.path().join(KEPT))
     }
 
     /// Whether it lies outside of every directory from which pg_rewind removes files.
-    pub fn is_apart(&self) -> bool {
-        self.parts().len() == 1 && !self.path.starts_with(self.postgres.setup().real_data_dir())
+    pub fn is_apart(&self) -> Result<bool, PostgresError> {
+        self.side.is_apart()
     }
 
     /// Whether the member's data was moved here, and the member has had none since.
     pub fn is_lent(&self) -> Result<bool, PostgresError> {
-        Ok(files::try_exists(&self.path.join("lent"))?
+        Ok(files::try_exists(&self.path().join("lent"))?
             && !files::try_exists(&self.postgres.data_dir().join(VERSION))?)
     }
 
     /// Prepares it for a change: nothing runs in it, and nothing says that it is complete.
-    pub(super) fn open(&self) -> Result<(), PostgresError> {
+    pub(crate) fn open(&self) -> Result<(), PostgresError> {
         [COMPLETE, KEPT]
             .into_iter()
-            .try_for_each(|name| files::remove_file(&self.path.join(name)))?;
+            .try_for_each(|name| files::remove_file(&self.path().join(name)))?;
         if files::try_exists(&self.data())? {
-            files::sync_dir(&self.path)?;
+            files::sync_dir(self.path())?;
             self.end_server()?;
             files::make_private_dir(&self.data().join(SPACES), self.postgres.owner())?;
         }
@@ -147,17 +119,17 @@ impl CopyDir {
     }
 
     /// Ends what a killed server has left.
-    pub(super) fn end_server(&self) -> Result<(), PostgresError> {
+    pub(crate) fn end_server(&self) -> Result<(), PostgresError> {
         for _ in (0..500).take_while(|_| kill_orphans(&self.data())) {
             std::thread::sleep(Duration::from_millis(10));
         }
-        free_memory_below(&self.path);
+        free_memory_below(self.path());
         // The process ID in this file may belong to another process by now.
         files::remove_file(&self.data().join("postmaster.pid"))
     }
 
     /// Removes the empty directory that the failed replay of CREATE TABLESPACE has made in a location that the member does not use.
-    pub(super) fn undo_tablespace(&self, place: &Path) -> Result<(), PostgresError> {
+    pub(crate) fn undo_tablespace(&self, place: &Path) -> Result<(), PostgresError> {
         let own = external_dirs(self.postgres.data_dir())?;
         if own.iter().any(|part| files::is_same_path(&part.place, place)) {
             return Ok(());
@@ -174,17 +146,11 @@ impl CopyDir {
     /// Removes it. Its postmaster must have been stopped.
     pub fn remove(&self) -> Result<(), PostgresError> {
         self.open()?;
-        for part in [self.data(), self.postgres.data_dir().to_owned()]
-            .iter()
-            .flat_map(|root| external_dirs(root).unwrap_or_default())
-        {
-            files::remove_tree(&base_of(&part.place).join(&self.part_name))?;
-        }
-        files::remove_tree(&self.path)
+        self.side.remove()
     }
 
     /// Chooses the external directories of a copy that goes into production; `spaces` are the tablespaces of its backup.
-    pub(super) fn layout(&self, spaces: &[Tablespace]) -> Result<Vec<ExternalDir>, PostgresError> {
+    pub(crate) fn layout(&self, spaces: &[Tablespace]) -> Result<Vec<ExternalDir>, PostgresError> {
         let mut known = external_dirs(self.postgres.data_dir())?;
         let wal = known
             .iter()
@@ -195,14 +161,14 @@ impl CopyDir {
             let place = known
                 .iter()
                 .find(|part| part.oid() == Some(*oid))
-                .map(|part| base_of(&part.place));
+                .map(|part| location(&part.place));
             (
                 format!("{SPACES}/{oid}"),
                 place.unwrap_or(Path::new(recorded)).to_owned(),
             )
         };
         let part = |(link, base): (String, PathBuf)| match base.is_dir() {
-            true => Ok(ExternalDir::new(link, base.join(&self.part_name))),
+            true => Ok(ExternalDir::new(link, base.join(self.side.part_name()))),
             false => Err(PostgresError::Misconfigured(format!(
                 "the backup has a tablespace in {}, which does not exist on this node. Hint: create that directory, owned by PostgreSQL's user",
                 base.display()
@@ -218,9 +184,9 @@ impl CopyDir {
         }
         if !self.is_lent()? {
             self.keep()?;
-            files::create(&self.path.join("lent"), "", self.postgres.owner())?;
+            files::create(&self.path().join("lent"), "", self.postgres.owner())?;
         }
-        files::sync_dir(&self.path)
+        files::sync_dir(self.path())
     }
 
     /// Moves the stopped member's data here.
@@ -231,13 +197,13 @@ impl CopyDir {
         let (own, owner) = (self.postgres.setup().real_data_dir(), self.postgres.owner());
         make_links_absolute(&own)?;
         self.create()?;
-        self.move_data(&own, &self.data(), Some(&self.part_name))?;
-        files::create(&self.path.join(KEPT), "", owner)?;
-        files::sync_dir(&self.path)
+        self.move_data(&own, &self.data(), Some(&self.side.part_name()))?;
+        files::create(&self.path().join(KEPT), "", owner)?;
+        files::sync_dir(self.path())
     }
 
-    pub(super) fn create(&self) -> Result<(), PostgresError> {
-        [&self.path, &self.data()]
+    pub(crate) fn create(&self) -> Result<(), PostgresError> {
+        [self.path(), &self.data()]
             .into_iter()
             .try_for_each(|dir| files::make_private_dir(dir, self.postgres.owner()))
     }
@@ -260,7 +226,7 @@ impl CopyDir {
             found if found == timeline => Ok(()),
             found => Err(PostgresError::Misconfigured(format!(
                 "the data directory is on timeline {found}, and the copy on timeline {timeline} is not in {}. Hint: mount its file system",
-                self.path.display()
+                self.path().display()
             ))),
         }
     }
@@ -290,7 +256,7 @@ impl CopyDir {
             files::make_private_dir(&to.join(SPACES), owner)?;
         }
         for part in external_dirs(from)? {
-            let base = base_of(&part.place);
+            let base = location(&part.place);
             let place = part_name.map_or(base.to_owned(), |name| base.join(name));
             if part_name.is_some() {
                 files::make_private_dir(&place, owner)?;
@@ -309,21 +275,4 @@ impl CopyDir {
         files::move_all(&names, from, to)?;
         files::move_all(if part_name.is_none() { &version } else { &[] }, from, to)
     }
-}
-
-fn prefix(postgres: &Postgres) -> String {
-    format!(
-        "matriarch-copy.{}.{}.",
-        postgres.setup().scope,
-        postgres.setup().name
-    )
-    .replace('/', "_")
-}
-
-/// The external directory itself, also if `place` is the subdirectory of a copy in it.
-fn base_of(place: &Path) -> &Path {
-    let is_of_copy = place
-        .file_name()
-        .is_some_and(|name| name.to_string_lossy().starts_with(HIDDEN));
-    place.parent().filter(|_| is_of_copy).unwrap_or(place)
 }

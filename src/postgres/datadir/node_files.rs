@@ -1,0 +1,157 @@
+//! Preserves the files in the data directory that belong to this machine, while a rewind or a clone replaces that directory's contents
+//! with those of another server. Everything here blocks.
+//!
+//! Those are certificates, keys and keytabs, and symbolic links. They are recognized by their contents, because the settings of a damaged
+//! server cannot be read, and because files that a connection string or the node file names need the same. Any other unknown file may be
+//! the data of an extension, and must come from the source.
+
+use super::side_dirs::own_entries;
+use crate::{Postgres, PostgresError, files};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// The file in the Raft directory that has them meanwhile, so that they also survive a restart of the daemon.
+const STORE: &str = "node-files.json";
+/// The size of the largest file that is examined, bytes.
+const LARGEST: u64 = 1 << 20;
+/// How many levels of subdirectories are searched.
+const DEPTH: usize = 3;
+/// A directory with more entries holds data or logs, and is not searched.
+const MOST_ENTRIES: usize = 200;
+
+/// A preserved entry.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Entry {
+    File(Vec<u8>),
+    Link(PathBuf),
+}
+
+/// Entries by their paths in the data directory.
+type Entries = BTreeMap<PathBuf, Entry>;
+
+/// The files of this machine in the data directory.
+#[derive(Clone)]
+pub struct NodeFiles {
+    postgres: Postgres,
+    store: PathBuf,
+}
+
+impl NodeFiles {
+    /// Those of this server, which are stored in `raft_dir` while its data is replaced.
+    pub fn new(postgres: Postgres, raft_dir: &Path) -> Self {
+        Self {
+            postgres,
+            store: raft_dir.join(STORE),
+        }
+    }
+
+    /// Stores them. Those of an attempt that was interrupted stay: the data directory may have the other server's by now.
+    pub fn save(&self) -> Result<(), PostgresError> {
+        if files::try_exists(&self.store)? {
+            return Ok(());
+        }
+        let root = self.postgres.setup().real_data_dir();
+        let mut found = Entries::new();
+        for name in own_entries(&root)? {
+            let is_data = ["base", "global"].contains(&name.as_str()) || name.starts_with("pg_");
+            if name == "pg_log" || !is_data || root.join(&name).is_file() {
+                collect(&root, Path::new(&name), DEPTH, &mut found);
+            }
+        }
+        if found.is_empty() {
+            return Ok(());
+        }
+        matriarch_base::durable::replace_json(&self.store, &found)
+            .map_err(PostgresError::file("write the file", &self.store))
+    }
+
+    /// Puts them back, and removes the store. Does nothing while the data directory has no database cluster.
+    pub fn restore(&self) -> Result<(), PostgresError> {
+        let (root, owner) = (self.postgres.setup().real_data_dir(), self.postgres.owner());
+        let entries: Entries =
+            match fs::read(&self.store).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+                Err(why) if why.kind() == ErrorKind::NotFound => return Ok(()),
+                read => read.map_err(PostgresError::file("read the file", &self.store))?,
+            };
+        if !files::try_exists(&root.join("PG_VERSION"))? {
+            return Ok(());
+        }
+        for (name, entry) in entries {
+            let path = root.join(&name);
+            let is_dir = fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_dir());
+            if is_dir || read_entry(&path).is_ok_and(|found| found.as_ref() == Some(&entry)) {
+                continue;
+            }
+            if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
+                files::make_private_dir(parent, owner)?;
+            }
+            match entry {
+                Entry::File(bytes) => files::replace(&path, bytes, owner)?,
+                Entry::Link(target) => {
+                    files::remove_file(&path)?;
+                    files::link(&target, &path)?;
+                    files::sync_parent(&path)?;
+                }
+            }
+            tracing::info!(
+                "restored this node's own {} in the data directory",
+                name.display()
+            );
+        }
+        self.forget()
+    }
+
+    /// Removes the store. A server that starts uses the files that are there, so older ones must never replace them.
+    pub fn forget(&self) -> Result<(), PostgresError> {
+        matriarch_base::durable::remove(&self.store)
+            .map_err(PostgresError::file("remove the file", &self.store))
+    }
+}
+
+/// Adds the entry `name` of the data directory, or those below it. One that cannot be read is of no use to the server either.
+fn collect(root: &Path, name: &Path, depth: usize, found: &mut Entries) {
+    let path = root.join(name);
+    if path.is_dir() && !path.is_symlink() {
+        let names = files::names(&path).ok().flatten().unwrap_or_default();
+        let is_log = name == Path::new("log") || name == Path::new("pg_log");
+        if depth > 0 && names.len() <= MOST_ENTRIES && !is_log {
+            names
+                .iter()
+                .for_each(|entry| collect(root, &name.join(entry), depth - 1, found));
+        }
+        return;
+    }
+    match read_entry(&path) {
+        Ok(entry) => found.extend(entry.map(|entry| (name.to_owned(), entry))),
+        Err(why) => tracing::warn!("could not read {}, so it is not preserved: {why}", path.display()),
+    }
+}
+
+/// Reads a link, or a file with credentials; `None` for anything else.
+fn read_entry(path: &Path) -> io::Result<Option<Entry>> {
+    let _as_owner = files::as_owner();
+    let meta = fs::symlink_metadata(path)?;
+    if meta.is_symlink() {
+        return Ok(Some(Entry::Link(fs::read_link(path)?)));
+    }
+    if !meta.is_file() || meta.len() > LARGEST {
+        return Ok(None);
+    }
+    let bytes = fs::read(path)?;
+    let is_pem = bytes
+        .split(|byte| *byte == b'\n')
+        .any(|line| line.starts_with(b"-----BEGIN "));
+    let is_keytab = path.extension().is_some_and(|extension| extension == "keytab");
+    Ok((is_pem || is_keytab).then_some(Entry::File(bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_format_is_frozen() {
+        matriarch_testing::assert_frozen::<super::Entries>("node_files");
+    }
+}
