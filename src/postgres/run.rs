@@ -2,6 +2,7 @@
 
 use super::files::Owner;
 use super::{PostgresError, Setup, Version, binaries, sys};
+use crate::server::processes::work_done;
 use matriarch_base::clock;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -14,6 +15,10 @@ use tokio::process::Command;
 
 /// How many lines of standard error an error message shows.
 const LAST_LINES: usize = 6;
+/// How long a program whose duration depends on the data may do no work. Its legitimate waits, as for a checkpoint, are shorter.
+const STALL_LIMIT: Duration = Duration::from_secs(15 * 60);
+/// How often within that time its work is measured.
+const STALL_CHECKS: u32 = 30;
 
 /// A program to run, with its arguments.
 pub(super) struct Program {
@@ -26,6 +31,8 @@ pub(super) struct Program {
     /// Its working directory.
     dir: PathBuf,
     deadline: Duration,
+    /// Whether the deadline counts from its last progress instead of from its start.
+    is_long: bool,
 }
 
 impl Program {
@@ -40,6 +47,15 @@ impl Program {
             stdin: None,
             dir: PathBuf::from("/"),
             deadline,
+            is_long: false,
+        }
+    }
+
+    /// A program whose duration depends on the data. It runs for as long as it makes progress; see [`STALL_LIMIT`].
+    pub(super) fn long(name: &'static str) -> Self {
+        Self {
+            is_long: true,
+            ..Self::new(name, STALL_LIMIT)
         }
     }
 
@@ -85,10 +101,29 @@ impl Program {
         self
     }
 
+    /// Returns when the process `pid`, which runs it, has exceeded its deadline.
+    async fn expired(&self, pid: Option<u32>) {
+        let Some(pid) = pid.filter(|_| self.is_long).map(u32::cast_signed) else {
+            return tokio::time::sleep(self.deadline).await;
+        };
+        let (mut before, mut idle_checks) = (0, 0);
+        while idle_checks < STALL_CHECKS {
+            tokio::time::sleep(self.deadline / STALL_CHECKS).await;
+            let work = work_done(pid);
+            idle_checks = if work == before { idle_checks + 1 } else { 0 };
+            before = work;
+        }
+    }
+
     /// The error of a program that has exceeded its deadline.
     fn late(&self) -> PostgresError {
+        let what = if self.is_long {
+            format!("{} made no progress, and", self.name)
+        } else {
+            self.name.to_owned()
+        };
         PostgresError::Late {
-            what: self.name.to_owned(),
+            what,
             seconds: self.deadline.as_secs(),
         }
     }
@@ -258,13 +293,17 @@ impl Programs {
             }
             last.push_back(line.trim().to_owned());
         };
+        let pid = child.id();
         let work = async {
             tokio::join!(lines(out, output), lines(err, keep));
             child.wait().await
         };
-        let status = tokio::time::timeout(program.deadline, work).await;
+        let status = tokio::select! {
+            status = work => Some(status),
+            () = program.expired(pid) => None,
+        };
         match status {
-            Ok(Ok(status)) => {
+            Some(Ok(status)) => {
                 let last_lines = reason(last.into()).unwrap_or_else(|| status.to_string());
                 Ok(Outcome {
                     success: status.success(),
@@ -272,9 +311,10 @@ impl Programs {
                     killed: status.code().is_none(),
                 })
             }
-            Ok(Err(why)) => Err(PostgresError::file("wait for the program", &path)(why)),
-            Err(_) => {
-                let _ = child.kill().await;
+            Some(Err(why)) => Err(PostgresError::file("wait for the program", &path)(why)),
+            None => {
+                // A process that waits for a disk exits only when that responds.
+                let _ = tokio::time::timeout(Duration::from_secs(5), child.kill()).await;
                 Err(program.late())
             }
         }
@@ -320,18 +360,13 @@ async fn lines(stream: Option<impl AsyncRead + Unpin>, mut each: impl FnMut(&str
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_program_that_exceeds_its_timeout_is_killed() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("postgres");
-        std::fs::write(
-            &path,
-            "#!/bin/sh\n[ \"$1\" = -C ] && echo off && exit\nexec sleep 600\n",
-        )
-        .unwrap();
+    /// Programs whose `postgres` is this shell script.
+    fn script(dir: &Path, text: &str) -> Programs {
+        let path = dir.join("postgres");
+        std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let programs = Programs {
-            dir: dir.path().to_owned(),
+        Programs {
+            dir: dir.to_owned(),
             names: BTreeMap::new(),
             version: Version {
                 major: 15,
@@ -339,7 +374,30 @@ mod tests {
                 text: "15.0".to_owned(),
             },
             owner: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_program_is_ended_for_a_stall_but_not_for_its_duration() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = "(for i in $(seq 30); do head -c 2000000 /dev/zero >/dev/null; sleep 0.1; done); echo worked; sleep 600";
+        let program = Program {
+            deadline: Duration::from_secs(2),
+            ..Program::long("postgres")
         };
+        let (programs, mut output) = (script(dir.path(), work), String::new());
+        let ended = programs
+            .watch(program, |line| output.push_str(line), |_| ())
+            .await;
+        let why = ended.map(drop).unwrap_err().to_string();
+        assert_eq!(output, "worked");
+        assert_eq!(why, "postgres made no progress, and timed out after 2 s");
+    }
+
+    #[test]
+    fn a_program_that_exceeds_its_timeout_is_killed() {
+        let dir = tempfile::tempdir().unwrap();
+        let programs = script(dir.path(), "[ \"$1\" = -C ] && echo off && exit\nexec sleep 600");
         let asked = Program::new("postgres", Duration::from_secs(60)).arg("-C");
         assert_eq!(programs.output(asked).unwrap(), "off\n");
         let late = programs.output(Program::new("postgres", Duration::from_millis(50)));

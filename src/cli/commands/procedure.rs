@@ -88,7 +88,13 @@ impl ProcedureCommand {
                 .try_for_each(|status| show(status, console))?,
             Action::Watch { id } => {
                 let status = watch(&mut cluster, (find(id)?.id, all.revision), |_| false, console).await?;
-                return conclude(&status, RunState::Succeeded, console);
+                let result = conclude(&status, RunState::Succeeded, console)?;
+                // A procedure whose cutover was abandoned waits for an operator again.
+                return Ok(if status.setback().is_some() {
+                    CommandStatus::Refused
+                } else {
+                    result
+                });
             }
             Action::Cancel { id, force } => {
                 let status = find(Some(id))?;

@@ -3,7 +3,7 @@
 //! Its server is a child process of the daemon and reads none of the restored configuration files, so it does not archive, replicate, run
 //! background workers or accept connections from other machines.
 
-use super::repository::{LONG, Repository, read_error};
+use super::repository::{Repository, read_error};
 use crate::conf::syntax;
 use crate::conf::write::origins;
 use crate::datadir::control;
@@ -58,6 +58,8 @@ const SETTINGS: [(&str, &str); 12] = [
     ("recovery_target_action", "promote"),
     ("restart_after_crash", "off"),
 ];
+/// The server of a copy runs until an operator ends the restore.
+const SERVER_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 /// Overrides what roles and databases set. As a replica, the session fires no event triggers.
 const SESSION: &str = "-c role=none -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog -c local_preload_libraries=";
 const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am a ON a.oid = c.relam \
@@ -249,7 +251,9 @@ impl BackupCopy {
         })
         .await?;
         let (log, mut logged) = watch::channel(ServerLog::default());
-        let program = Program::new("postgres", 52 * LONG).arg("-D").arg(self.data_dir());
+        let program = Program::new("postgres", SERVER_LIFETIME)
+            .arg("-D")
+            .arg(self.data_dir());
         let program = if self.repository.is_background {
             program.in_background()
         } else {

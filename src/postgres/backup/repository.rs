@@ -18,8 +18,8 @@ use std::time::Duration;
 const PROGRAM: &str = "pgbackrest";
 /// Deadline of a command that reads or writes little.
 pub(super) const SHORT: Duration = Duration::from_secs(50);
-/// Deadline of a command whose duration depends on the data.
-pub(super) const LONG: Duration = Duration::from_secs(7 * 86_400);
+/// In place of a deadline, marks a command whose duration depends on the data. It runs for as long as it makes progress.
+const LONG: Duration = Duration::MAX;
 /// The oldest pgBackRest for each major version of PostgreSQL, by its release notes; 2.41 introduced annotations.
 const MINIMUM_VERSIONS: [(u32, [u32; 3]); 5] = [
     (19, [2, 59, 2]),
@@ -135,16 +135,14 @@ impl Repository {
         self.postgres.blocking(write).await
     }
 
-    /// A command with the generated configuration. Whatever has a long deadline runs at a low priority, unless it is urgent.
+    /// A command with the generated configuration. A long one runs at a low priority, unless it is urgent.
     pub(super) fn command(&self, name: &str, deadline: Duration) -> Program {
-        let program = Program::new(PROGRAM, deadline)
-            .args(self.config.arguments())
-            .arg(name);
-        if deadline == LONG && self.is_background {
-            program.in_background()
-        } else {
-            program
-        }
+        let program = match deadline {
+            LONG if self.is_background => Program::long(PROGRAM).in_background(),
+            LONG => Program::long(PROGRAM),
+            _ => Program::new(PROGRAM, deadline),
+        };
+        program.args(self.config.arguments()).arg(name)
     }
 
     /// A command that connects to the local server.

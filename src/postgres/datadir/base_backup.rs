@@ -8,11 +8,7 @@ use crate::sql::conninfo::Remote;
 use crate::{NewData, PostgresError, Tablespace, UpgradeData, files};
 use matriarch_core::cluster::Endpoint;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tokio::sync::watch;
-
-/// Long enough for a large database; a source that stops responding is detected by the connection itself.
-const DEADLINE: Duration = Duration::from_secs(48 * 3600);
 
 impl NewData {
     /// Copies into `<data_dir>.matriarch-new` and renames it when complete. Where the data directory cannot be renamed, the
@@ -34,7 +30,7 @@ impl NewData {
         };
         let (target, layout) = self.stage(&spaces).await?;
         let program = || {
-            let program = Program::new("pg_basebackup", DEADLINE).arg("-D").arg(&target);
+            let program = Program::long("pg_basebackup").arg("-D").arg(&target);
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
                 .args([

@@ -4,10 +4,6 @@ use super::side_dirs::{Purpose, SideDir};
 use crate::run::Program;
 use crate::{Postgres, PostgresError, files};
 use std::path::Path;
-use std::time::Duration;
-
-/// Long enough for a large database on a slow disk.
-const SYNC_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
 /// Makes a new data directory: an empty database cluster, or a copy of another server's.
 pub struct NewData {
@@ -31,10 +27,7 @@ impl NewData {
     /// Whatever fills or rewrites a data directory ends with this. Nothing depends on a program's own sync: an operator's command may
     /// have none, an option can turn it off, and pg_rewind omits it if it has only run a crash recovery, which it does without fsync.
     pub(crate) async fn sync(&self, root: &Path) -> Result<(), PostgresError> {
-        let program = Program::new("initdb", SYNC_DEADLINE)
-            .arg("-D")
-            .arg(root)
-            .arg("--sync-only");
+        let program = Program::long("initdb").arg("-D").arg(root).arg("--sync-only");
         self.postgres.programs().run(program).await?;
         let root = root.to_owned();
         files::run_blocking(move || {

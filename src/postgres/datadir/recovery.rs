@@ -8,11 +8,8 @@ use crate::run::Program;
 use crate::{Postgres, PostgresError, files};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::sync::watch;
 
-/// Long enough for the log of weeks.
-const DEADLINE: Duration = Duration::from_secs(48 * 3600);
 /// Settings for this run: no messages but those that are read here, no secrets in them, and no standby to wait for.
 const SETTINGS: [&str; 9] = [
     "hot_standby=off",
@@ -43,7 +40,7 @@ impl Postgres {
         let input = Temporary::file(&self.first_statements(), owner)?;
         let stdin = std::fs::File::open(&input.0).map_err(PostgresError::file("read the file", &input.0))?;
         let settings = SETTINGS.into_iter().flat_map(|setting| ["-c", setting]);
-        let program = Program::new("postgres", DEADLINE)
+        let program = Program::long("postgres")
             .arg("--single")
             .arg("-D")
             .arg(&data_dir)

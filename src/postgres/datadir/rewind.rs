@@ -11,10 +11,7 @@ use crate::sql::session::STATEMENT_TIMEOUT;
 use crate::{Postgres, PostgresError, UpgradeData, files};
 use matriarch_core::cluster::Endpoint;
 use std::path::Path;
-use std::time::Duration;
 
-/// pg_rewind reads all WAL since the fork and may begin with a crash recovery.
-const DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// After printing this line, pg_rewind may have changed the data.
 const POINT_OF_NO_RETURN: &str = "rewinding from last common checkpoint";
 /// Since this version, pg_rewind accepts `--config-file` for its single-user server.
@@ -147,7 +144,7 @@ impl Rewind<'_> {
         if files::run_blocking(read).await?.state != STOPPED_STANDBY {
             return Ok(());
         }
-        let program = Program::new("postgres", DEADLINE)
+        let program = Program::long("postgres")
             .arg("--single")
             .arg("-F")
             .arg("-D")
@@ -165,7 +162,7 @@ impl Rewind<'_> {
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
-        let program = Program::new("pg_rewind", DEADLINE)
+        let program = Program::long("pg_rewind")
             .arg("-D")
             .arg(dir)
             .arg("--no-sync")

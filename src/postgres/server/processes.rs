@@ -51,12 +51,35 @@ fn title(pid: i32) -> Option<String> {
 /// The process ids and titles of the children; blocking, some microseconds for each. Empty on a kernel that does not list
 /// children.
 pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
-    let list = fs::read_to_string(format!("/proc/{postmaster}/task/{postmaster}/children"));
-    let pids = list.unwrap_or_default();
-    pids.split_whitespace()
+    let pids = child_ids(postmaster).into_iter();
+    pids.filter_map(|pid| Some((pid, title(pid)?))).collect()
+}
+
+fn child_ids(pid: i32) -> Vec<i32> {
+    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    list.split_whitespace()
         .filter_map(|pid| pid.parse().ok())
-        .filter_map(|pid| Some((pid, title(pid)?)))
         .collect()
+}
+
+/// A counter of the work that a process and its descendants have done; only a change is meaningful. It counts each MiB read or
+/// written and each tenth of a second of CPU time, so that keepalive messages hardly change it.
+pub(crate) fn work_done(pid: i32) -> u64 {
+    /// The CPU time of the process and of its children that have exited, in hundredths of a second.
+    const CPU_FIELDS: std::ops::Range<usize> = 11..15;
+    let number = |text: &str| text.trim().parse::<u64>().ok();
+    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let moved = io
+        .lines()
+        .filter_map(|line| line.strip_prefix("rchar:").or(line.strip_prefix("wchar:")));
+    let bytes: u64 = moved.filter_map(number).sum();
+    let ticks: u64 = stat(pid)
+        .get(CPU_FIELDS)
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|field| number(field))
+        .sum();
+    (bytes >> 20) + ticks / 10 + child_ids(pid).into_iter().map(work_done).sum::<u64>()
 }
 
 /// Kills the processes that a server in this data directory has left, and returns whether there were any; blocking. A backend that
