@@ -219,6 +219,8 @@ async fn serve_client(
                         client.certificate = shown.map(|certificate| subject(certificate).into());
                         serve_http(stream, router, client).await
                     }
+                    // A check of the port, by a load balancer or by another member.
+                    Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                     Ok(Err(error)) => Err(ConnectionError::Tls(error)),
                     Err(_) => Err(ConnectionError::HandshakeTimeout),
                 }

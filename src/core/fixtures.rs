@@ -261,6 +261,7 @@ fn measurements() -> Measurements {
     };
     Measurements {
         networks: None,
+        vip_unreachable_on: None,
         set_aside: Vec::new(),
         shared_settings: Default::default(),
         outdated: Vec::new(),

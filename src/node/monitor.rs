@@ -18,11 +18,14 @@ use matriarch_postgres::{
 };
 use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The pause between two rounds of each kind of measurement.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -52,6 +55,8 @@ struct Input {
     peers: Vec<(MemberName, Endpoint)>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
+    /// The other member that has the virtual IP, and that address.
+    vip_holder: Option<(MemberName, IpAddr)>,
 }
 
 #[derive(Clone, Default)]
@@ -90,6 +95,10 @@ impl Monitor {
         let others = seen.answer.digest.iter().filter(|aged| {
             aged.age_ms < Facts::evidence_ms(&seen.settings) && *aged.report.member() != seen.config.name
         });
+        let vip_holder = others.clone().find_map(|aged| {
+            let (address, is_there) = aged.report.monitoring.vip?;
+            is_there.then(|| (aged.report.member().clone(), address))
+        });
         let peers = others.filter_map(|aged| {
             let member = seen.state.member(aged.report.member())?;
             let is_source = is_promotable(member) || seen.state.primacy.holder() == Some(&member.info.name);
@@ -111,6 +120,7 @@ impl Monitor {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
+            vip_holder,
             behind_upstream: probe
                 .filter(|probe| probe.is_streaming())
                 .and_then(|probe| probe.received.max(probe.replayed))
@@ -152,7 +162,7 @@ async fn run(mut inputs: watch::Receiver<Option<Input>>, output: watch::Sender<O
             output: &output,
         };
         tokio::select! {
-            _ = async { tokio::join!(task.measure(), task.test_logins(), task.read_collations(), task.list_side_dirs()) } => {}
+            _ = async { tokio::join!(task.measure(), task.test_logins(), task.read_collations(), task.list_side_dirs(), task.test_vip()) } => {}
             changed = inputs.changed() => if changed.is_err() { return },
         }
     }
@@ -212,6 +222,42 @@ impl Task<'_> {
             self.output.send_modify(|output| {
                 (output.at, output.generation) = (clock::now(), memory.generation.clone())
             });
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Connects to the virtual IP while another member has it. Any response counts, also a refusal. A node that has never had one may have
+    /// no route to that network, and reports nothing.
+    async fn test_vip(&self) {
+        const CONFIRMING_FAILURES: u32 = 3;
+        let (mut has_worked, mut tested, mut failures) = (false, None, 0);
+        while let Some(Input {
+            config, vip_holder, ..
+        }) = self.inputs.latest()
+        {
+            if vip_holder != tested {
+                (tested, failures) = (vip_holder, 0);
+            }
+            // PostgreSQL would start a process for each connection.
+            let port = config
+                .restapi
+                .listen
+                .rsplit(':')
+                .next()
+                .and_then(|port| port.parse::<u16>().ok());
+            if let Some(((_, address), port)) = tested.as_ref().zip(port) {
+                let has_responded = match timeout(PAUSE / 2, TcpStream::connect((*address, port))).await {
+                    Ok(Ok(_)) => true,
+                    Ok(Err(why)) => why.kind() == ErrorKind::ConnectionRefused,
+                    Err(_) => false,
+                };
+                has_worked |= has_responded;
+                failures = if has_responded { 0 } else { failures + 1 };
+            }
+            let blamed = tested
+                .clone()
+                .filter(|_| has_worked && failures >= CONFIRMING_FAILURES);
+            self.publish(|all| all.vip_unreachable_on = blamed.map(|(holder, _)| holder));
             sleep(PAUSE).await;
         }
     }

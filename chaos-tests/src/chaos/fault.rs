@@ -165,7 +165,9 @@ faults! {
     NoSharedMemory = "no-shared-memory",
     /// The primary's interface for the virtual IP loses its carrier.
     ClientLink = "client-link",
-    /// The same on a standby.
+    /// It keeps its carrier, but passes no traffic.
+    SilentClientLink = "silent-client-link",
+    /// A standby's loses its carrier.
     StandbyClientLink = "standby-client-link",
     /// The same on the primary, for 2 s.
     BriefClientLink = "brief-client-link",
@@ -228,6 +230,7 @@ impl Fault {
             | Self::LightLoss
             | Self::CutMajority => Some(Tool::Nft),
             Self::ClientLink
+            | Self::SilentClientLink
             | Self::StandbyClientLink
             | Self::BriefClientLink
             | Self::AllClientLinks

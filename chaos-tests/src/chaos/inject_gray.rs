@@ -31,6 +31,7 @@ enum Harm {
     LosePackets(u8),
     BlockPostgres(PacketLoss),
     DownClientLink,
+    MuteClientLink,
     StopPostmaster,
     RemoveSharedMemory,
     StopProxy,
@@ -100,6 +101,12 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::HungPostmaster => Case(StopPostmaster, Primary, 0, &[(Replacement, 15)]),
         Fault::NoSharedMemory => Case(RemoveSharedMemory, Primary, 0, &[(Replacement, 15)]),
         Fault::ClientLink => Case(DownClientLink, Primary, 0, &[(Replacement, 8)]),
+        Fault::SilentClientLink => Case(
+            Harm::MuteClientLink,
+            Primary,
+            0,
+            &[(Condition(Code::ClientLinkDown), 15)],
+        ),
         Fault::BlockedPort => blocked(PacketLoss::All),
         Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),
@@ -316,6 +323,7 @@ impl<'a> Harmed<'a> {
                     .limit_iops(&*testbed.freezer(node)?, is_on.then_some(2))
             }),
             Harm::DownClientLink => each(&|node| testbed.network.set_client_link(node, !is_on)),
+            Harm::MuteClientLink => each(&|node| testbed.network.set_client_traffic(node, !is_on)),
             Harm::LosePackets(_) | Harm::BlockPostgres(_) if !is_on => testbed.network.heal(CUT),
             Harm::LosePackets(percent) => {
                 let hit = pairs.filter(|(from, to)| self.nodes.contains(from) || self.nodes.contains(to));

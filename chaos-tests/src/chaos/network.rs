@@ -201,6 +201,21 @@ impl Network {
             .map(drop)
     }
 
+    /// Lets that switch port forward packets, or not; the carrier stays.
+    pub fn set_client_traffic(&self, i: usize, is_forwarded: bool) -> Result<(), Error> {
+        let (device, bridge) = (
+            format!("c{i}"),
+            if is_forwarded {
+                &["master", "br0"][..]
+            } else {
+                &["nomaster"]
+            },
+        );
+        self.switch
+            .run("ip", &[&["link", "set", &device], bridge].concat())
+            .map(drop)
+    }
+
     /// A pair of devices, of which the other is named so.
     fn link(&self, device: &str, other: &[&str]) -> Result<(), Error> {
         let add = ["link", "add", device, "type", "veth", "peer"];

@@ -76,6 +76,7 @@ fn a_primary_without_its_client_link_or_its_standbys_is_replaced() {
         &[
             Fault::BriefClientLink,
             Fault::AllClientLinks,
+            Fault::SilentClientLink,
             Fault::ClientLink,
             Fault::BlockedPort,
             Fault::WrongMtu,

@@ -76,6 +76,9 @@ pub struct Measurements {
     pub installed_majors: Option<Vec<u32>>,
     /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.
     pub networks: Option<Vec<String>>,
+    /// The member that has the virtual IP, if this node has repeatedly failed to reach that address although it once could.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vip_unreachable_on: Option<MemberName>,
     /// The data directories that it keeps besides its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<SetAside>,

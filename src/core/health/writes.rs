@@ -1,7 +1,7 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
-use super::{Evidence, list, other_clusters, running, server};
-use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
+use super::{Evidence, list, measurements, other_clusters, running, server};
+use crate::cluster::{Code, Condition, MemberName, Quorum, Report, Severity, Topic};
 use core::net::IpAddr;
 
 /// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
@@ -59,6 +59,28 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             format!("virtual IP {address} is on {place}"),
         ));
     }
+    found.extend(unreachable_vip(evidence));
+}
+
+/// A link can have a carrier and pass no traffic. If only one member notices that, it may be its own link.
+fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
+    let (address, holders) = vip(evidence)?;
+    let holder = *holders.first()?;
+    let blames = |report: &Report| {
+        measurements(report).is_some_and(|all| all.vip_unreachable_on.as_ref() == Some(holder))
+    };
+    let reports = evidence.reports.values().filter(|report| blames(report));
+    let observers: Vec<_> = reports.map(|report| report.member()).collect();
+    let is_critical = observers.len() > 1;
+    (!observers.is_empty()).then(|| {
+        let text = format!(
+            "its virtual IP {address} can no longer be reached from {}",
+            list(observers)
+        );
+        Condition::new(Code::ClientLinkDown, text)
+            .critical_if(is_critical)
+            .on(holder)
+    })
 }
 
 fn why_no_primary(evidence: &Evidence<'_>) -> String {
