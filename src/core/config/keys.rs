@@ -2,8 +2,12 @@
 //!
 //! The check for unknown keys, the defaults, old names, the environment variables, the keys that need a restart, the lists of secrets and of PEM files, and
 //! `configs/reference.yaml` are all derived from it. In a path, `a|b` stands for either name.
+//!
+//! The rows of the keys directly below `bootstrap.dcs` are declared with their readers in `settings_table.rs`.
 
 use super::model::PemContent;
+use super::settings_table;
+use std::sync::LazyLock;
 
 /// Default port of the REST API.
 pub const REST_PORT: u16 = 8008;
@@ -122,7 +126,8 @@ impl Key {
     }
 }
 
-const fn used(path: &'static str, kind: Kind, presence: Presence, doc: &'static str) -> Key {
+/// The row of a key that takes effect.
+pub(super) const fn used(path: &'static str, kind: Kind, presence: Presence, doc: &'static str) -> Key {
     Key {
         path,
         kind,
@@ -162,8 +167,12 @@ const SSLMODES: &[&str] = &[
 ];
 
 /// The table, in the order of `configs/reference.yaml`.
-#[rustfmt::skip] // a row is a line
-pub(crate) const KEYS: &[Key] = &[
+pub(crate) static KEYS: LazyLock<Vec<Key>> =
+    LazyLock::new(|| [BEFORE_SETTINGS, settings_table::ROWS, AFTER_SETTINGS].concat());
+
+/// The rows before those of `settings_table`.
+#[rustfmt::skip] // one row per line
+const BEFORE_SETTINGS: &[Key] = &[
     used("scope", Text, Required("cluster1"), "Name of the cluster, the same on every node. Also used as PostgreSQL's cluster_name.").fixed().variable(),
     used("name", Text, Required("node1"), "Name of this node, unique within the cluster. Also used as its application_name when it is a standby.").fixed().variable(),
     used("site", Text, Optional("dc1"), "Failure domain of this node, such as its data center. Set it on every node, including a witness, or on none; see docs/multi-site.md.").variable(),
@@ -323,35 +332,13 @@ pub(crate) const KEYS: &[Key] = &[
     used("bootstrap.method", Text, Default("initdb"), "How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/backup.md for point-in-time recovery."),
     used("bootstrap.post_bootstrap", Command, Optional("/usr/local/bin/roles.sh"), "Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted."),
     other("bootstrap.post_init", Command, OldName("bootstrap.post_bootstrap")),
-    // ---- bootstrap.dcs
-    used("bootstrap.dcs.ttl", Seconds, Default("2"), "Duration of the primary's lease (the equivalent of Patroni's leader lock): how long failover may have to wait for an unreachable primary. Seconds; fractions are allowed; at most 300."),
-    used("bootstrap.dcs.report_interval", Duration, Default("200ms"), "Interval at which each node reports its status to the others."),
-    used("bootstrap.dcs.loop_wait", Seconds, Default("10"), "Patroni's loop interval. Matriarch has no such loop; it only derives some timeouts and intervals from this value, such as how late a scheduled operation may still start. Seconds."),
-    used("bootstrap.dcs.retry_timeout", Seconds, Default("10"), "Patroni's retry timeout. Used only in failsafe mode, where a lease lasts at most loop_wait + 2 * retry_timeout. Seconds."),
-    used("bootstrap.dcs.maximum_lag_on_failover", Bytes, Default("1048576"), "A standby that lags by more than this is not promoted. Bytes."),
-    used("bootstrap.dcs.pause", Flag, Optional("false"), "Maintenance mode, set by `matriarch pause` and `matriarch resume`. A cluster cannot be bootstrapped in the paused state."),
-    used("bootstrap.dcs.check_timeline", Flag, Default("false"), "Accepted for compatibility with Patroni; a candidate on an older timeline is always rejected."),
-    used("bootstrap.dcs.primary_start_timeout", Seconds, Default("300"), "Time allowed for a failed primary to recover before another member is promoted. Seconds; 0 means immediate failover."),
-    used("bootstrap.dcs.primary_stop_timeout", Seconds, Default("0"), "In a synchronous mode, the time allowed for a clean shutdown of the primary before it is killed. Seconds; 0 disables this timeout."),
-    used("bootstrap.dcs.primary_hang_timeout", Seconds, Default("10"), "Time a primary may fail a self-test (a disk write, a query, a new connection, or replication to its standbys) before it is replaced. Seconds; 0 disables all replacements of a running primary except for disk errors. If not set, it is at least ttl."),
-    used("bootstrap.dcs.primary_hang_cooldown", Seconds, Default("10min"), "Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds."),
-    used("bootstrap.dcs.maximum_ttl", Seconds, Default("20"), "Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension."),
-    used("bootstrap.dcs.member_slots_ttl", Seconds, Default("30min"), "How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention."),
-    used("bootstrap.dcs.slots", Any, Optional("{archive: {type: physical}, cdc: {type: logical, database: app, plugin: pgoutput}}"), "Permanent replication slots. They exist on the primary and are synchronized to the standbys, so they survive a failover. Logical slots require wal_level: logical. A slot that is removed from this list is dropped."),
+];
+
+/// The rows after those of `settings_table`.
+#[rustfmt::skip] // one row per line
+const AFTER_SETTINGS: &[Key] = &[
+    // ---- bootstrap.dcs: old names and sections
     other("bootstrap.dcs.permanent_slots|permanent_replication_slots", Any, OldName("bootstrap.dcs.slots")),
-    used("bootstrap.dcs.ignore_slots", Any, Optional("[{name: archive, type: physical}]"), "Replication slots that are never dropped. Otherwise Matriarch drops the slots of absent members, permanent slots that are no longer configured, and logical slots left on a standby from its time as primary."),
-    used("bootstrap.dcs.backup_suspended", Text, Optional("/mnt/backups (stanza main)"), "The repository and stanza to which this cluster does not write. bootstrap.from_backup sets it, and only `matriarch backup resume` removes it."),
-    used("bootstrap.dcs.failsafe_mode", Flag, Default("false"), "Whether the primary keeps running while it cannot reach any Raft voter, provided that every other member with data confirms that it will not be promoted. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway."),
-    used("bootstrap.dcs.synchronous_mode", Choice(&["off", "on", "quorum"]), Default("off"), "Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys."),
-    used("bootstrap.dcs.synchronous_mode_strict", Flag, Default("false"), "Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone."),
-    used("bootstrap.dcs.synchronous_cross_site", Choice(&["any", "prefer_remote", "remote_only"]), Default("any"), "Which standbys acknowledge commits. any: sites are ignored; prefer_remote: a standby at another site than the primary's, or a local one while there is none; remote_only: the same, but with synchronous_mode_strict commits block while there is none."),
-    used("bootstrap.dcs.preferred_site", Text, Optional("dc1"), "Site whose standbys are promoted first among those with the most WAL. Default: the site of the last primary."),
-    used("bootstrap.dcs.failback_after", Seconds, Default("0"), "While the primary is outside preferred_site: how long a standby there must have been streaming before an automatic switchover to it. Seconds; 0 disables it."),
-    used("bootstrap.dcs.synchronous_node_count", Number(1, 100), Default("1"), "Number of standbys that must flush a commit before it is acknowledged. Reduced if fewer standbys are available."),
-    used("bootstrap.dcs.maximum_lag_on_syncnode", Bytes, Default("-1"), "A synchronous standby that lags by more than this is replaced. Replay lag is used if bootstrap.dcs.postgresql.parameters sets synchronous_commit: remote_apply. Bytes; -1 means no limit."),
-    used("bootstrap.dcs.synchronous_standby_timeout", Seconds, Default("1"), "How long an unresponsive synchronous standby may block commits. Seconds."),
-    used("bootstrap.dcs.fence_after", Duration, Default("500ms"), "In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. This delay does not apply to a crash or to refused connections."),
-    used("bootstrap.dcs.stale_reads", Choice(&["allow", "wait"]), Default("allow"), "Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired."),
     other("bootstrap.dcs.sync_standby_timeout", Seconds, OldName("bootstrap.dcs.synchronous_standby_timeout")),
     other("bootstrap.dcs.master_start_timeout", Seconds, OldName("bootstrap.dcs.primary_start_timeout")),
     other("bootstrap.dcs.master_stop_timeout", Seconds, OldName("bootstrap.dcs.primary_stop_timeout")),
@@ -472,7 +459,7 @@ pub(crate) fn join(path: &str, name: &str) -> String {
 pub(crate) fn children(path: &str) -> Vec<&'static str> {
     let path: Vec<&str> = path.split_terminator('.').collect();
     let mut names: Vec<&'static str> = Vec::new();
-    for key in KEYS {
+    for key in KEYS.iter() {
         if let Match::Inside(segment) = matches(key.path, &path) {
             names.extend(segment.split('|'));
         }

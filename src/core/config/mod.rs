@@ -16,6 +16,7 @@
 //!
 //! Invariants:
 //! - `keys.rs` is the only table of keys: checks, defaults, old names, variables and `configs/reference.yaml` follow it.
+//!   It includes the rows of `settings_table.rs`, where the cluster-wide settings are declared with their readers.
 //! - All problems are reported at once, each with its place, its key and a correction. A problem stops the node before anything
 //!   is changed; a warning names what has no effect. Nothing is ignored silently.
 //! - A setting that asks for more safety than is implemented is refused, never partly applied.
@@ -63,6 +64,7 @@ mod releases;
 mod reread;
 mod secret;
 mod settings;
+mod settings_table;
 mod sources;
 mod standby_cluster;
 mod template;

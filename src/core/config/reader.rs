@@ -231,6 +231,11 @@ impl Reader {
             .unwrap_or(0)
     }
 
+    /// A duration in whole seconds, rounded up.
+    pub(crate) fn duration_s(&mut self, path: &str) -> u64 {
+        self.duration_ms(path).div_ceil(1_000)
+    }
+
     /// One of the allowed words, in the table's spelling; any spelling of a boolean matches `on` or `off`.
     pub(crate) fn choice(&mut self, path: &str) -> Option<&'static str> {
         let text = self.text(path)?;

@@ -147,7 +147,7 @@ fn tail() -> String {
     let mut text = String::new();
     let mut list = |title: &str, pick: &dyn Fn(&Key) -> Option<String>| {
         text.push_str(&format!("\n# {title}\n"));
-        for key in KEYS {
+        for key in KEYS.iter() {
             if let Some(rest) = pick(key) {
                 text.push_str(&format!("#   {}{rest}\n", key.path));
             }
@@ -210,7 +210,7 @@ fn reference_yaml_is_a_valid_node_file() {
 fn the_code_reads_exactly_the_keys_in_the_table() {
     let mut root = Place::of("everything").node(Value::Null);
     let mut expected = BTreeSet::new();
-    for key in KEYS {
+    for key in KEYS.iter() {
         for path in spelled_out(key.path) {
             if key.support == Support::Used {
                 expected.insert(path.clone());

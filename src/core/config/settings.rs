@@ -1,15 +1,14 @@
 //! The dynamic configuration, from `bootstrap.dcs` or JSON, checked and with defaults filled in.
 
 use super::gucs::{self, Rule};
-use super::ignored_slots::ignored_slots;
 use super::key_check::survey;
-use super::permanent_slots::permanent_slots;
 use super::problem::Problem;
 use super::reader::Reader;
+use super::settings_table;
 use super::standby_cluster::standby_cluster;
 use super::units;
 use super::value::{Node, Place, Value};
-use crate::cluster::{CrossSite, PostgresSettings, Settings, SyncMode, waits_for_standbys};
+use crate::cluster::{CrossSite, PostgresSettings, Settings, StandbyCluster, SyncMode, waits_for_standbys};
 use crate::decide::lease::ttl_floor_ms;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -18,7 +17,7 @@ use std::sync::LazyLock;
 pub(crate) const DCS: &str = "bootstrap.dcs";
 const MAX_TTL_MS: u64 = 300_000;
 /// By default, the fence begins this long before the lease of a silent primary expires.
-const FENCE_LEAD_MS: u64 = 1_500;
+pub(super) const FENCE_LEAD_MS: u64 = 1_500;
 
 /// Parses the dynamic configuration (JSON text). Old names, units and quoted numbers are accepted.
 ///
@@ -68,6 +67,14 @@ impl Default for Settings {
     }
 }
 
+/// The settings that are read, and whose errors are reported, before those of the table.
+pub(super) struct EarlySettings {
+    pub(super) ttl_ms: u64,
+    pub(super) report_interval_ms: u64,
+    pub(super) standby_cluster: Option<StandbyCluster>,
+    pub(super) maximum_ttl_ms: u64,
+}
+
 /// Reads `bootstrap.dcs`, whose keys have been checked already.
 pub(crate) fn read(reader: &mut Reader) -> Settings {
     let ttl_ms = reader.duration_ms("bootstrap.dcs.ttl");
@@ -93,55 +100,13 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     }
     // Only validated: a candidate on an older timeline is always rejected.
     reader.flag("bootstrap.dcs.check_timeline");
-    let standby_cluster = standby_cluster(reader);
-    let mut settings = Settings {
+    let early = EarlySettings {
         ttl_ms,
-        maximum_ttl_ms: reader.duration_ms("bootstrap.dcs.maximum_ttl").min(MAX_TTL_MS),
-        loop_wait_s: reader.duration_ms("bootstrap.dcs.loop_wait").div_ceil(1_000),
-        retry_timeout_s: reader.duration_ms("bootstrap.dcs.retry_timeout").div_ceil(1_000),
         report_interval_ms,
-        maximum_lag_on_failover: reader.bytes("bootstrap.dcs.maximum_lag_on_failover"),
-        primary_start_timeout_s: reader
-            .duration_ms("bootstrap.dcs.primary_start_timeout")
-            .div_ceil(1_000),
-        primary_stop_timeout_s: reader
-            .duration_ms("bootstrap.dcs.primary_stop_timeout")
-            .div_ceil(1_000),
-        primary_hang_timeout_ms: limit_ms(reader, "bootstrap.dcs.primary_hang_timeout", ttl_ms),
-        primary_hang_cooldown_ms: reader.duration_ms("bootstrap.dcs.primary_hang_cooldown"),
-        member_slots_ttl_ms: reader.duration_ms("bootstrap.dcs.member_slots_ttl"),
-        slots: permanent_slots(reader),
-        ignored_slots: ignored_slots(reader),
-        failsafe_mode: reader.flag("bootstrap.dcs.failsafe_mode"),
-        backup_suspended: reader.nonblank("bootstrap.dcs.backup_suspended"),
-        paused: reader.flag("bootstrap.dcs.pause"),
-        postgresql: postgresql(reader),
-        standby_cluster,
-        synchronous_mode: match reader.choice("bootstrap.dcs.synchronous_mode") {
-            Some("on") => SyncMode::On,
-            Some("quorum") => SyncMode::Quorum,
-            _ => SyncMode::Off,
-        },
-        synchronous_mode_strict: reader.flag("bootstrap.dcs.synchronous_mode_strict"),
-        synchronous_cross_site: match reader.choice("bootstrap.dcs.synchronous_cross_site") {
-            Some("prefer_remote") => CrossSite::PreferRemote,
-            Some("remote_only") => CrossSite::RemoteOnly,
-            _ => CrossSite::Any,
-        },
-        preferred_site: reader.nonblank("bootstrap.dcs.preferred_site"),
-        failback_after_ms: reader.duration_ms("bootstrap.dcs.failback_after"),
-        synchronous_node_count: reader
-            .number("bootstrap.dcs.synchronous_node_count")
-            .unwrap_or_default(),
-        maximum_lag_on_syncnode: reader.bytes_if_limited("bootstrap.dcs.maximum_lag_on_syncnode"),
-        synchronous_standby_timeout_ms: reader.duration_ms("bootstrap.dcs.synchronous_standby_timeout"),
-        fence_after_ms: limit_ms(
-            reader,
-            "bootstrap.dcs.fence_after",
-            ttl_ms.saturating_sub(FENCE_LEAD_MS),
-        ),
-        stale_reads_wait: reader.choice("bootstrap.dcs.stale_reads") == Some("wait"),
+        standby_cluster: standby_cluster(reader),
+        maximum_ttl_ms: reader.duration_ms("bootstrap.dcs.maximum_ttl").min(MAX_TTL_MS),
     };
+    let mut settings = settings_table::read(reader, early);
     check_sites(reader, &settings);
     if let Some(standby) = &mut settings.standby_cluster {
         standby.synchronous = settings.synchronous_mode != SyncMode::Off;
@@ -152,8 +117,24 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     settings
 }
 
+pub(super) fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {
+    match reader.choice(key) {
+        Some("on") => SyncMode::On,
+        Some("quorum") => SyncMode::Quorum,
+        _ => SyncMode::Off,
+    }
+}
+
+pub(super) fn cross_site(reader: &mut Reader, key: &str) -> CrossSite {
+    match reader.choice(key) {
+        Some("prefer_remote") => CrossSite::PreferRemote,
+        Some("remote_only") => CrossSite::RemoteOnly,
+        _ => CrossSite::Any,
+    }
+}
+
 /// Reads a limit on silence. Unless it is set, it is at least `least_ms`, so that a long `ttl` alone tolerates long stalls.
-fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
+pub(super) fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
     let ms = reader.duration_ms(key);
     if reader.has(key) { ms } else { ms.max(least_ms) }
 }
@@ -209,7 +190,7 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     }
 }
 
-fn postgresql(reader: &mut Reader) -> PostgresSettings {
+pub(super) fn postgresql(reader: &mut Reader) -> PostgresSettings {
     let parameters = reader.parameters("bootstrap.dcs.postgresql.parameters");
     let recovery_conf = reader.parameters("bootstrap.dcs.postgresql.recovery_conf");
     warn_of_parameters(reader, &parameters);
