@@ -17,7 +17,7 @@ pub mod switchover_outcome;
 pub use reachability::{ANSWER_MS, VoterAnswer};
 
 use crate::cluster::{Act, Command, MemberName, Moment, Settings, State};
-use crate::decide::rules::Verdict;
+use crate::decide::rules::{self, Verdict};
 use crate::decide::view::SilentHolder;
 use crate::decide::{fence, lease, sites};
 pub use decision::Decision;
@@ -290,7 +290,7 @@ impl Core {
     /// Whether another node should lead although nothing is wrong with Raft.
     fn stand(&mut self, judgement: &Evaluation, seen: &LeaderObservation<'_>) -> Option<Action> {
         let rule = judgement.rule;
-        if !is_stuck(rule) {
+        if !rules::is_stuck(rule) {
             self.stuck_since = None;
         } else if seen.now.since(*self.stuck_since.get_or_insert(seen.now)) > patience_ms(seen.state) {
             // The voters in turn, so that each one gets to lead soon.
@@ -305,7 +305,7 @@ impl Core {
         }
         // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
         // first lease would wait for the next leader.
-        let settled = rule == crate::decide::rules::HEALTHY && seen.state.is_confirmed();
+        let settled = rule == rules::HEALTHY && seen.state.is_confirmed();
         let holder = seen.state.primacy.holder();
         let is_new = seen.now.since(self.leads_since?) < NEW_LEADER_MS;
         let is_due = settled && !is_new && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
@@ -337,21 +337,6 @@ fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64
         .map(|info| info.raft_id)
         .filter(|id| seen.caught_up.contains(id))
         .collect()
-}
-
-/// Whether the leader waits for reports that it may never receive while another voter does: a permanent network cut
-/// between two of three nodes must not keep the third from leading.
-fn is_stuck(rule: &str) -> bool {
-    matches!(
-        rule,
-        "failover-blocked"
-            | "await-standbys"
-            | "no-candidate"
-            | "await-promotion"
-            | "resuming"
-            | "lease-unknown"
-            | "await-candidate"
-    )
 }
 
 /// How long a leader that is stuck waits before it transfers leadership, milliseconds. An operator's order that
@@ -436,7 +421,7 @@ mod tests {
                 holder_refuses: false,
                 waiting: None,
             };
-            let actions = core.step(Some(evaluation(crate::decide::rules::HEALTHY)), &seen);
+            let actions = core.step(Some(evaluation(rules::HEALTHY)), &seen);
             actions
                 .iter()
                 .any(|action| matches!(action, Action::Transfer { .. }))
