@@ -36,7 +36,7 @@
 //! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core::leader`), leases (`core::leader::reports`), operators' orders, switchovers, membership |
 //! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::node::next`), what the ledger says meanwhile (`core::node::begin`), its steps (`operations`, one file each), what a full disk or repeated crashes lead to (`core::node::health`), the self-tests (`core::node::self_tests`, then `self_tests`), the remedies for a stalled standby (`core::node::stall`), text scenarios of all that (`core/node/testdata`), the ledger's file (`ledger`) |
 //! | `guard` | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |
-//! | `postgres` | everything that touches PostgreSQL's programs, files and SQL | the data directory, clones and rewinds (`datadir`), `wal`, replication `slots`, configuration files (`conf`), processes (`server`), connections and statements (`sql`) |
+//! | `postgres` | everything that touches PostgreSQL's programs, files and SQL | the data directory, clones and rewinds (`datadir`), `wal`, replication `slots`, configuration files (`conf`), processes (`server`), pgBackRest (`backup`), connections and statements (`sql`) |
 //! | `proxy` | client connections, in a process of its own | a connection (`client`), who is sent where (`proxy_control::routing`), the move of a session to the next primary (`moving`), what a client relies on (`session::state`), what a server connection has (`session::backend`) |
 //! | [`api`] | the REST API | a document (the table in `route`, then `documents`), an order such as `POST /switchover` (`requests`), a health probe such as `/replica` (`health`), a metric (`metrics` for Patroni's, `metrics_matriarch`, `metrics_proxy`), its certificates (`tls`), its unix socket (`local`) |
 //! | [`cli`] | the command line | a command: the file of its name in `commands` |
@@ -63,7 +63,9 @@
 //! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::requests` takes the
 //! order, `leader` checks the request, `decide` judges what follows, `cluster` has its agreed state. Permanent slots: `config` reads them,
 //! `node::operations` keeps them, `postgres` makes them. A major upgrade: `procedure` decides every step,
-//! `node::operations::upgrade` carries it out on a `node::auxiliary` instance, `postgres` runs pg_upgrade.
+//! `node::operations::upgrade` carries it out on a `node::auxiliary` instance, `postgres` runs pg_upgrade. Backups and restores:
+//! `config::backup` reads the repository's settings, `procedure::backup` and `procedure::restore` decide every step, `node::backup`
+//! runs the jobs, `postgres::backup` runs pgBackRest.
 //!
 //! # Differences from what one may expect
 //!

@@ -55,7 +55,8 @@ struct Local {
 }
 
 impl Archive {
-    /// An archive with an outage, and with `drills` perhaps a restore drill. It has its own dice, so it changes no other fault.
+    /// An archive with an outage, and with `drills` perhaps a restore drill. It has its own random number generator, so it does
+    /// not affect other faults.
     pub fn new(world: &World, seed: u64, drills: bool) -> Self {
         let mut dice = SeededRng::new(!seed);
         let from = dice.ms(0, 12_000);
@@ -77,7 +78,7 @@ impl Archive {
         self.nodes.get(n).map(|local| local.keeper.report())
     }
 
-    /// The timeline that a restore takes for the latest.
+    /// The timeline that a restore considers the latest.
     fn latest(&self) -> Timeline {
         let mut latest = Timeline(1);
         while self.files.contains_key(&WalFile::History(latest.next())) {

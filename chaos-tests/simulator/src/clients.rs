@@ -1,10 +1,10 @@
-//! Clients: one goes where the gate is open, one for each node stays with it whatever happens.
+//! Clients: one writes wherever the gate is open, and one is pinned to each node.
 
 use super::events::Event;
 use super::server;
 use super::world::World;
 
-/// A client that has not heard by then does not know whether it was written.
+/// A client without a response by then does not know whether its write was committed.
 const PATIENCE: u64 = 1_000_000;
 
 /// One client.

@@ -1,5 +1,4 @@
-//! One node's daemon, run as `src/node/driver.rs` does: collects what is seen, has the core take a step, and carries out its
-//! actions in this world.
+//! One node's daemon, modelled on `src/node/driver.rs`: collects observations, steps the core, and carries out its actions.
 
 use super::events::Event;
 use super::mutation::Mutation;
@@ -23,7 +22,7 @@ use std::sync::Arc;
 /// The database cluster with which every run begins.
 pub const SYSTEM: u64 = 77;
 
-/// One look of the node loop.
+/// One iteration of the node loop.
 pub fn pass(world: &mut World, n: usize, tick: bool) {
     let Some(daemon) = world.daemon(n) else { return };
     let run = daemon.run;
@@ -47,7 +46,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     }
 }
 
-/// Has the core take a step, and carries out its actions.
+/// Steps the core, and carries out its actions.
 pub fn step(world: &mut World, n: usize, event: core::Event) {
     let mut events = VecDeque::from([event]);
     while let Some(event) = events.pop_front() {
@@ -144,7 +143,7 @@ fn arm(world: &mut World, n: usize, epoch: Epoch) -> bool {
     armed
 }
 
-/// Carries out an action; returns what is heard of it at once.
+/// Carries out an action; returns its immediate result.
 fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
     let now = world.moment(n);
     let Node {
@@ -262,7 +261,7 @@ fn check_begun_in_pause(world: &mut World, n: usize, operation: &Operation) {
     }
 }
 
-/// An operator has asked for what this node does next.
+/// An operator has requested this node's next operation.
 pub fn excuse(world: &mut World, n: usize) {
     world.nodes[n].excused = Some(world.nodes[n].pg.pm);
 }
@@ -355,7 +354,7 @@ pub fn probe(world: &mut World, n: usize, tick: bool) {
     }
 }
 
-/// What the server says of itself; nothing while it starts.
+/// The server's response to a probe; none while it starts.
 fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
     let pg = &world.nodes[n].pg;
     let standby = match pg.proc {
@@ -429,7 +428,7 @@ fn walsenders(world: &World, n: usize) -> Vec<WalSender> {
     .collect()
 }
 
-/// `primary_conninfo`: whom a standby streams from, and whether under its plain name.
+/// `primary_conninfo`: the upstream of a standby, and whether it streams under its plain name.
 pub fn conninfo(upstream: Option<(usize, bool)>) -> String {
     upstream.map_or_else(String::new, |(from, plain)| format!("host={from} plain={plain}"))
 }

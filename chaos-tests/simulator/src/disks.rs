@@ -1,7 +1,7 @@
 //! Disks that lose WAL: a snapshot of the primary is restored, or a standby's unreplayed WAL is damaged.
 //!
-//! A snapshot holds the data and the ledger. Damage is found by whoever reads the WAL, and a restart cuts the WAL off there, as
-//! PostgreSQL then fetches the rest again.
+//! A snapshot holds the data and the ledger. Damage is found by any process that reads the WAL, and a restart cuts the WAL off
+//! there, as PostgreSQL then fetches the rest again.
 
 use super::events::Event;
 use super::faults::{Fault, FaultTarget};
@@ -97,7 +97,7 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
     }
 }
 
-/// Leaves out of a report what a missing protection rests on.
+/// Removes from a report the data on which the disabled protection relies.
 pub fn bend_report(mutation: Mutation, report: &mut Report) {
     match (mutation, &mut report.postgres, &mut report.promise) {
         // `AnyEpochLeased`: otherwise the leader waits for the former primary to start, and the second election never happens.

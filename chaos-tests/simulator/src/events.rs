@@ -1,4 +1,4 @@
-//! What can happen, and which module's function lets it happen.
+//! The events, and their dispatch to the modules that handle them.
 
 use super::faults::Fault;
 use super::raft;
@@ -10,10 +10,10 @@ use matriarch_core::cluster::{
 use matriarch_core::node::{self as core, Primary};
 use std::rc::Rc;
 
-/// Between two looks of a Raft voter at its timers.
+/// Interval at which a Raft voter checks its timers.
 const RAFT_TICK: u64 = 20_000;
 
-/// What travels between daemons.
+/// A message between daemons.
 #[derive(Clone, Debug)]
 pub enum Message {
     Raft(raft::RaftMessage),
@@ -28,7 +28,7 @@ pub enum Message {
     Heard(Moment, Option<u64>),
 }
 
-/// What can happen.
+/// An event of the simulation.
 #[derive(Clone, Debug)]
 pub enum Event {
     Deliver(usize, usize, Message),
@@ -43,7 +43,7 @@ pub enum Event {
     Ordered(usize, u64, NodeRequest),
     /// A write of a self-test completes.
     Checked(usize, u64, core::Check),
-    /// New `synchronous_standby_names` come into force late.
+    /// New `synchronous_standby_names` take effect late.
     Names(usize, String),
     GuardLooks(usize, u64),
     GuardBorn(usize),
@@ -64,21 +64,21 @@ pub enum Event {
     Fault(Fault),
     BootNode(usize),
     BootDaemon(usize),
-    /// The other site goes on.
+    /// The other site advances.
     Site,
     /// The next request of an operator's script that began at this revision.
     Operate(super::procedure::Script, Revision),
     Heal,
 }
 
-/// Whom a pause holds up.
+/// The process whose stall delays an event.
 enum Owner {
     Daemon(usize),
     Machine(usize),
     Nobody,
 }
 
-/// Until when a pause holds this event up.
+/// Until when a stall delays this event.
 pub fn held_up(world: &World, event: &Event) -> Option<u64> {
     let until = match owner(world, event) {
         Owner::Daemon(n) => world.nodes[n]
@@ -137,7 +137,7 @@ fn owner(world: &World, event: &Event) -> Owner {
     }
 }
 
-/// The daemon that the event was meant for still runs.
+/// Whether the daemon that the event was meant for still runs.
 fn alive(world: &World, n: usize, run: u64) -> bool {
     world.nodes[n]
         .daemon
@@ -145,7 +145,7 @@ fn alive(world: &World, n: usize, run: u64) -> bool {
         .is_some_and(|daemon| daemon.run == run)
 }
 
-/// Lets it happen.
+/// Handles an event.
 pub fn happen(world: &mut World, event: Event) {
     match event {
         Event::Deliver(from, to, message) if world.nodes[to].daemon.is_some() => {

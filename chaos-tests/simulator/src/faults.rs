@@ -1,4 +1,4 @@
-//! What goes wrong: single faults, aimed at roles.
+//! Single faults, aimed at roles.
 
 use super::events::Event;
 use super::net::NetworkQuality;
@@ -8,7 +8,7 @@ use super::world::World;
 use super::{guard, machine, membership, operator, oracle, server, site, upgrade};
 use matriarch_core::cluster::NodeRequest;
 
-/// Whom a fault hits; a role is looked up when it happens.
+/// The target of a fault; a role is resolved when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultTarget {
     Primary,
@@ -62,7 +62,7 @@ pub enum Fault {
     LongQueries,
     /// This standby's WAL receiver does not exit when it is told to.
     StuckReceiver(FaultTarget),
-    /// Somebody empties the names of this node's server.
+    /// This server's `synchronous_standby_names` is cleared externally.
     TakeNames(FaultTarget),
     /// WAL does not reach this standby, everything else does.
     Starve(FaultTarget, u64),
@@ -72,44 +72,44 @@ pub enum Fault {
     Feed,
     Ttl(u64),
     HandOver(FaultTarget),
-    /// An operator wants another primary: the one named, or the best.
+    /// An operator requests a switchover to the named standby, or to the best one.
     Switchover(Option<FaultTarget>),
     /// The same, in so many milliseconds.
     Schedule(Option<FaultTarget>, u64),
     Failover(FaultTarget),
-    /// An operator who knows that the primary's machine is off accepts what that costs.
+    /// An operator who knows that the primary's machine is off accepts data loss.
     AcceptLoss(FaultTarget),
-    /// The same with the operator's word that acknowledged rows may be lost.
+    /// The same with the operator's confirmation that acknowledged rows may be lost.
     FailoverLossy(FaultTarget),
-    /// What is scheduled is deleted.
+    /// The scheduled switchover is canceled.
     Unscheduled,
-    /// Its file says from now on whether it may never be promoted.
+    /// Sets or clears the node's tag `nofailover`.
     Tag(FaultTarget, bool),
-    /// An operator takes a member out, and lets it in again after so long.
+    /// An operator removes a member, and readmits it after this time.
     TakeOut(FaultTarget, u64),
     LetIn(usize),
-    /// Nothing has disturbed the leaving or the coming back of a member: it has come about.
+    /// Checks that an undisturbed removal or readmission of a member has completed.
     Left,
     Joined,
     /// An operator pauses the cluster for so long.
     Pause(u64),
     Resume,
-    /// An operator wants this node's PostgreSQL restarted, or its data copied anew.
+    /// An operator requests a restart of this node's PostgreSQL, or its reinitialization.
     Restart(FaultTarget),
     Reinitialize(FaultTarget),
-    /// Nothing has disturbed what an operator asked for: it has come about or is called off.
+    /// Checks that an operator's undisturbed request has completed or was canceled.
     Settled,
     /// The next node that promised loses its daemon.
     CrashOnPromise,
-    /// The next promoted node loses power before it can say so.
+    /// The next promoted node loses power before it can report its promotion.
     CrashOnPromotion,
-    /// The next promoted node is cut off before it can say so.
+    /// The next promoted node is cut off before it can report its promotion.
     IsolateOnPromotion,
     /// The next node that learns that it holds an epoch is stopped for a while, and Raft does not reach it.
     PauseOnEpoch,
     /// The other site is demoted (`true`) or lost, and an operator promotes this standby cluster.
     PromoteCluster(bool),
-    /// The other site goes on to another timeline.
+    /// The other site switches to another timeline.
     SiteSwitchover,
     /// From now on an operator takes every step of major upgrades that is offered; so many percent of them are in place.
     Upgrade(u64),
@@ -117,7 +117,7 @@ pub enum Fault {
     Procedure(super::procedure::Case),
     /// An operator cancels one.
     Cancel(matriarch_core::cluster::Revision),
-    /// This happens to the next node that comes to this step of an upgrade.
+    /// This happens to the next node that reaches this step of an upgrade.
     AtStep(upgrade::Step, upgrade::Harm),
 }
 
@@ -248,7 +248,7 @@ fn process_fault(world: &mut World, fault: Fault) {
     }
 }
 
-/// What operators ask for, and what must have become of it.
+/// Injects operators' requests, and the checks of their results.
 fn ordered(world: &mut World, fault: Fault) {
     match fault {
         Fault::Ttl(ttl_ms) => operator::configure_ttl(world, ttl_ms),
@@ -319,7 +319,7 @@ pub fn spring_epoch(world: &mut World, n: usize) {
     }
 }
 
-/// Everything is well from now on, but perhaps for one direction of one link.
+/// Heals all faults, except perhaps one direction of one link.
 pub fn heal(world: &mut World) {
     world.say(|| "everything is healed".to_owned());
     world.healed = true;

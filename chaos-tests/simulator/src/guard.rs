@@ -1,4 +1,4 @@
-//! The guard: it sleeps towards the deadline, and fences PostgreSQL there.
+//! The guard: it sleeps until the deadline, and then fences PostgreSQL.
 
 use super::events::Event;
 use super::mutation::Mutation;
@@ -11,7 +11,7 @@ const QUIT_BEFORE_MS: u64 = 300;
 /// How long after the deadline a guard that is late acts.
 const LATE_MS: u64 = 1_500;
 
-/// PostgreSQL dies with its guard, and nobody has swept behind it.
+/// PostgreSQL dies with its guard, and no process cleans up its orphans.
 pub fn crash(world: &mut World, n: usize) {
     if world.nodes[n].guard.take().is_none() {
         return;
@@ -33,7 +33,7 @@ pub fn born(world: &mut World, n: usize) {
     }
 }
 
-/// The guard has a deadline, and sleeps towards it.
+/// The guard has a deadline, and sleeps until then.
 pub fn wake(world: &mut World, n: usize) {
     let missing = world.mutation == Mutation::GuardMissing;
     let guard = world.nodes[n].guard.as_mut();

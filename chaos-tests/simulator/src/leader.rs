@@ -1,4 +1,4 @@
-//! The Raft leader's loop, run as `src/leader/driver.rs` does, and what becomes of its proposals.
+//! The Raft leader's loop, modelled on `src/leader/driver.rs`, and the handling of its proposals.
 
 use super::events::{Event, Message};
 use super::mutation::{Mutation, promote_anyway};
@@ -90,7 +90,7 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     }
 }
 
-/// The agreed state as the judgement sees it where a protection is left out.
+/// The agreed state as the decision code sees it under the mutation.
 fn state_as_bent(world: &World, n: usize) -> Arc<State> {
     let mut state = world.nodes[n].state.clone();
     if world.mutation == Mutation::PauseTimed {
@@ -228,7 +228,7 @@ pub fn propose(world: &mut World, n: usize, command: Rc<Command>) {
             after_raft(world, n);
         }
         None => {
-            // Another leads: it is forwarded once; it was decided under a vote that is over.
+            // Another node leads: the proposal is forwarded once, with the outdated vote under which it was decided.
             if let Some(daemon) = world.daemon(n) {
                 daemon.proposing = None;
             }
@@ -298,7 +298,7 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     world.wake(n);
 }
 
-/// What was committed is applied; what waited for it goes on.
+/// Applies the committed entries, and resumes what waited for them.
 pub fn after_raft(world: &mut World, n: usize) {
     loop {
         let node = &mut world.nodes[n];

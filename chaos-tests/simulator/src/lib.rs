@@ -1,44 +1,44 @@
-//! The simulator: the real judgement over a modelled world, so that a promise is tried ten thousand ways in a minute.
+//! The simulator: runs the product's decision code against a model, and so tests the guarantees in ten thousand runs a minute.
 //!
-//! One seed is one run. A run picks a mode (`synchronous_mode` off, on, quorum), a layout (three data nodes, or two and
-//! a witness), clocks, and a scenario of faults and of operators' orders (another primary, now or at a time, a loss accepted,
-//! a pause, a tag, a member out and in); it lets 18 simulated seconds go by, heals everything (sometimes all but one
-//! direction of one link) and demands that the cluster serves again.
+//! One seed is one run. A run picks a mode (`synchronous_mode` off, on, quorum), a layout (three data nodes, or two and a
+//! witness), clocks, and a scenario of faults and operators' requests (immediate and scheduled switchovers, failovers with
+//! accepted data loss, pauses, tags, removal and readmission of members). It simulates 18 seconds, heals all faults (sometimes
+//! except one direction of one link) and requires that the cluster serves clients again.
 //!
 //! ```text
-//!    what ships                                 model
-//!    ----------                                 -----
-//!    cluster::apply        <-- committed --     raft       terms, pre-votes, log, ReadIndex, hand-over
-//!    leader::core, reports <-- reports ---      net        loss, delay, doubles, reordering, cuts, one-way cuts
-//!    node::core            <-- Seen, Event --   daemon     collects what is seen, as the drivers do
+//!    product code                               model
+//!    ------------                               -----
+//!    cluster::apply        <-- committed --     raft       terms, pre-votes, log, ReadIndex, leadership transfer
+//!    leader::core, reports <-- reports ---      net        loss, delay, duplicates, reordering, cuts, one-way cuts
+//!    node::core            <-- observations -   daemon     collects observations, as the drivers do
 //!                          --> Action ---->     operations start, promote, rewind, copy, promise, prove
 //!    node::core::lease     --> deadline --->    guard      fences at the deadline
 //!                                               server     postmaster, orphans
-//!    leader: switchovers   <-- orders ------    operator, roster
-//!    procedure             <-- orders ------    procedure  scripts of operators, disturbed in every phase
+//!    leader: switchovers   <-- requests ----    operator, membership
+//!    procedure             <-- requests ----    procedure  scripts of operators, disturbed in every phase
 //!                                               upgrade    target instances, the cutover
-//!    standby clusters      <-- orders ------    site       the other site's primary, its demotion or loss
+//!    standby clusters      <-- requests ----    site       the other site's primary, its demotion or loss
 //!                                               streams    walsenders and walreceivers, each end by itself
 //!    decide::archive       <-- files -------    archive    archiver, outages, restore drills
-//!    promises (oracle) are checked at every event that could break them
+//!    guarantees (oracle) are checked at every event that could violate them
 //! ```
 //!
-//! `World` holds the data and the queue of events. What an event does is a function of the module that owns its subject;
-//! `events` has the table of them. A new fault is a variant of `faults::Fault`, its arm there, and a scenario that has it
+//! `World` holds the state and the event queue. Each event is handled by the module that owns its subject; `events` has the
+//! dispatch table. A new fault needs a variant of `faults::Fault`, its match arm there, and a scenario that uses it
 //! (`scenarios`).
 //!
-//! **What survives what.** A node's ledger (used, promised, incarnation, reached, unfinished work), Raft's term, vote and
-//! log, and flushed WAL survive everything. Everything else dies with its process: daemon, guard, PostgreSQL, machine;
-//! a machine that comes back has a boot-time clock that begins anew. Clocks run up to 0.5 % wrong.
+//! **Persistence.** A node's ledger (used, promised, incarnation, reached, unfinished work), Raft's term, vote and log, and
+//! flushed WAL survive every crash. Everything else is lost with its process: daemon, guard, PostgreSQL, machine; a reboot resets
+//! the boot-time clock. Clocks drift by up to 0.5 %.
 //!
-//! **Inversions.** [`Mutation`] leaves a protection out, by bending the model or what goes into and out of the judgement.
-//! Each must break a promise within a stated number of runs (`simulator --check`); the same scenarios with nothing left
-//! out are part of the ordinary runs.
+//! **Mutations.** A [`Mutation`] disables a protection by changing the model, or the inputs and outputs of the decision code.
+//! Each must violate a guarantee within a stated number of runs (`simulator --check`); the same scenarios without a mutation are
+//! part of the ordinary runs.
 //!
-//! **Caveats.** Raft's storage never fails and syncs at once. Records carry an identity that PostgreSQL's do not, so a
-//! copy that streams over another past is seen at the connection. The operations and the guard are *models* of
-//! `src/node/operations` and `src/guard`: a defect there is the real tests' to find. A machine that stands still as a whole is
-//! tried in the synchronous modes only: otherwise it needs its watchdog.
+//! **Caveats.** Raft's storage never fails and syncs at once. Records carry an identity that PostgreSQL's do not, so a copy that
+//! streams on top of a diverged history is detected when it connects. The operations and the guard are *models* of
+//! `src/node/operations` and `src/guard`: only the cluster tests find defects there. A stall of a whole machine is tested in the
+//! synchronous modes only: otherwise it needs its watchdog.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -93,29 +93,30 @@ use world::World;
 
 /// The faults end here, microseconds.
 const HEALED_AT: u64 = 18_000_000;
-/// So long after that everything must be well: a right that was lost takes ten seconds to notice, a start up to ten.
+/// The cluster must have recovered this long after that: an unfit standby is noticed after ten seconds, and a start takes up to
+/// ten.
 const BOUND: u64 = 40_000_000;
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Simulation {
-    /// The promise that broke.
+    /// The violated guarantee.
     pub broken: Option<String>,
     /// Simulated microseconds.
     pub simulated_us: u64,
     /// Events.
     pub events: u64,
-    /// Commits that somebody was told of.
+    /// Commits that were acknowledged to a client.
     pub acknowledged: u64,
     /// How often a gate opened.
     pub gates: u64,
-    /// Switchovers that were asked for and begun, and epochs that came about by one.
+    /// Switchovers that were requested and started.
     pub switchovers: u64,
-    /// See there.
+    /// Epochs that began with a switchover.
     pub handed_over: u64,
     /// Scheduled switchovers that began.
     pub scheduled: u64,
-    /// Members that had left when it was looked for.
+    /// Members whose removal was verified.
     pub taken_out: u64,
     /// How often another major version took over.
     pub upgrades: u64,
@@ -123,13 +124,13 @@ pub struct Simulation {
     pub phases: Vec<String>,
     /// Whether a pause was agreed.
     pub paused: bool,
-    /// Whether an operator gave the primary up at any cost.
+    /// Whether an operator accepted data loss in a failover.
     pub given_up: bool,
-    /// What was run, for people.
+    /// A description of the run.
     pub told: String,
 }
 
-/// Runs one seed. `trace` tells the run on standard error.
+/// Runs one seed. `trace` prints its events to standard error.
 pub fn run(seed: u64, mutation: Mutation, trace: bool) -> Simulation {
     tell(seed, mutation, mutation, None, trace)
 }
@@ -139,7 +140,7 @@ pub fn run_scenario(seed: u64, scenario: Scenario, trace: bool) -> Simulation {
     tell(seed, Mutation::No, Mutation::No, Some(scenario), trace)
 }
 
-/// The very run that is told against a missing protection, with the protection in its place.
+/// The run that tests a mutation, but with the protection enabled.
 pub fn run_protected(seed: u64, mutation: Mutation) -> Simulation {
     tell(seed, mutation, Mutation::No, None, false)
 }
@@ -283,7 +284,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     }
 }
 
-/// `a` was primary of epoch 1 on timeline 1, and everybody followed.
+/// `a` was the primary of epoch 1 on timeline 1, and all standbys followed it.
 fn agreed_long_ago(world: &World, config: &str) -> State {
     let mut state = State::default();
     let a = MemberName::from("a");

@@ -1,4 +1,4 @@
-//! Machines and their daemons begin and end.
+//! Startup and shutdown of machines and their daemons.
 
 use super::events::Event;
 use super::mutation::Mutation;
@@ -9,7 +9,7 @@ use super::{daemon, oracle, streams};
 use matriarch_core::cluster::{Epoch, Settings, State};
 use std::sync::Arc;
 
-/// The beginning: agreed long ago, `a` was primary of epoch 1, then everything was switched off.
+/// The initial state: `a` was the primary of epoch 1, then all machines were switched off.
 pub fn begin(world: &mut World, state: State, settings: Settings) {
     let (state, settings) = (Arc::new(state), Arc::new(settings));
     world.oracle.learn(&state);
@@ -31,7 +31,7 @@ pub fn boot(world: &mut World, n: usize) {
     let node = &mut world.nodes[n];
     node.up = true;
     if rebooted {
-        // The boot-time clock begins anew.
+        // The boot-time clock restarts.
         node.clock = Clock {
             since: now,
             offset_us,
@@ -69,7 +69,7 @@ pub fn boot_daemon(world: &mut World, n: usize) {
     oracle::note_reach(world);
 }
 
-/// Power is gone.
+/// The machine loses power.
 pub fn crash(world: &mut World, n: usize) {
     world.say(|| format!("{n}: power is gone"));
     streams::close_all(world, n);

@@ -1,7 +1,7 @@
-//! Members that leave and come back, and the tag that bars one from primacy: what operators do, and what must follow.
+//! Removal and readmission of members, and the tag `nofailover`: the operators' requests, and the checks of their results.
 //!
-//! Raft's own membership is not modelled (`raft/src/model` has it): whoever was taken out keeps its vote here, hears of
-//! it by the log, and comes back under another id with what it had on its disk.
+//! Raft's own membership is not modelled (`raft/src/model` has it): a removed member keeps its vote here, learns of its removal
+//! from the log, and returns under another id with the data on its disk.
 
 use super::events::Event;
 use super::faults::Fault;
@@ -11,7 +11,7 @@ use super::world::World;
 use super::{operator, oracle};
 use matriarch_core::cluster::{Act, State};
 
-/// An operator tries again so soon.
+/// Interval at which an operator retries.
 const AGAIN_MS: u64 = 200;
 
 pub fn tag(world: &mut World, n: usize, tagged: bool) {
@@ -22,7 +22,7 @@ pub fn tag(world: &mut World, n: usize, tagged: bool) {
     world.wake(n);
 }
 
-/// With force, and where it is the primary it is refused.
+/// Requests a forced removal, which is refused for the primary.
 pub fn take_out(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
     operator::order(world, |_, _, state| {
@@ -31,7 +31,7 @@ pub fn take_out(world: &mut World, n: usize) {
     });
 }
 
-/// Asked for until it is agreed; one that is still being taken out stays.
+/// Requests the readmission until it is agreed; a member that is still being removed stays.
 pub fn let_in(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
     let leaves = |act: &Act| matches!(act, Act::RemoveMember { member: of } if *of == member);
@@ -44,7 +44,7 @@ pub fn let_in(world: &mut World, n: usize) {
     world.soon(AGAIN_MS, AGAIN_MS + 1, Event::Fault(Fault::LetIn(n)));
 }
 
-/// It was let in again: it joins under another Raft id.
+/// A readmitted member joins under another Raft id.
 pub fn join_anew(world: &mut World, n: usize, state: &State) {
     let node = &mut world.nodes[n];
     if state.is_removed(&node.name) || !state.is_retired(node.raft_id()) {
@@ -54,7 +54,7 @@ pub fn join_anew(world: &mut World, n: usize, state: &State) {
     world.say(|| format!("{n}: joins anew"));
 }
 
-/// P3: whoever was taken out is no member any more and shows nobody its old rows.
+/// P3: a removed member is no longer listed and serves no stale rows.
 pub fn check_left(world: &mut World) {
     let agreed = world.agreed().clone();
     for n in 0..world.nodes.len() {
@@ -72,7 +72,7 @@ pub fn check_left(world: &mut World) {
     }
 }
 
-/// P5: whoever was let in again follows.
+/// P5: a readmitted member follows the primary.
 pub fn check_joined(world: &mut World) {
     let agreed = world.agreed().clone();
     let away = |n: &usize| agreed.member(&world.nodes[*n].name).is_none();

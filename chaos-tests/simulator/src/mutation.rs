@@ -1,12 +1,12 @@
-//! Protections of the design, each of which a run can leave out: a checker that cannot fail proves nothing.
+//! Protections of the design, each of which a run can disable: a checker that cannot fail proves nothing.
 
 use super::world::World;
 use matriarch_core::cluster::{Act, Moment, Quorum, State, Timeline};
 use matriarch_core::decide::rules::Verdict;
 use matriarch_core::leader::reports::Evaluation;
 
-/// What is left out. It bends the model around the judgement, or what goes into and comes out of it; the product has
-/// no switch for any of it.
+/// The disabled protection. A mutation changes the model, or the inputs and outputs of the decision code; the product has no
+/// switch for any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// Nothing.
@@ -15,11 +15,11 @@ pub enum Mutation {
     NoWaitByANewLeader,
     /// A new leader's wait counts from when it noticed the old leader missing.
     WaitFromNoticing,
-    /// Leases are answered without asking a quorum.
+    /// Leases are granted without confirmation by a quorum.
     AnswerUnconfirmed,
-    /// The deadline counts from the answer's receipt.
+    /// The deadline counts from the response's receipt.
     DeadlineFromReceipt,
-    /// The wait is shortened by the time that Raft's voters stick to a leader.
+    /// The wait is shortened by the time for which Raft's voters refuse to elect another leader.
     WaitLessVoteLease,
     /// An epoch is used again after it was ended.
     EpochReused,
@@ -29,27 +29,27 @@ pub enum Mutation {
     GuardLate,
     /// There is no guard.
     GuardMissing,
-    /// A lease is granted for whatever epoch was asked for.
+    /// A lease is granted for any requested epoch.
     AnyEpochLeased,
-    /// PostgreSQL's names change before the set is agreed.
+    /// `synchronous_standby_names` changes before the set is agreed.
     NamesBeforeRecord,
     /// A change of the set counts as proved at once.
     SettleUnproved,
-    /// A primary whose names were emptied does not say so.
+    /// A primary whose `synchronous_standby_names` was cleared does not report that.
     AloneUnsaid,
     /// A promise is lost with the daemon's crash.
     PromiseForgotten,
     /// One standby's promise is enough.
     OneHeard,
-    /// The position that PostgreSQL says is promised, not the end of the last whole record on disk.
+    /// The position that PostgreSQL reports is promised, not the end of the last whole record on disk.
     SaidPosition,
-    /// An epoch is said to be ended while backends of it are left.
+    /// An epoch is reported as ended while some of its backends still run.
     OrphansLeft,
     /// Timelines are not reserved: a promotion takes the next number that the server knows.
     TimelineUnreserved,
     /// The gate opens without a barrier.
     BarrierSkipped,
-    /// Data that went its own way is followed with, not rewound.
+    /// Diverged data follows the primary without a rewind.
     RewindSkipped,
     /// A stopped primary's WAL is not compared with the standbys'.
     PrimaryWalTrusted,
@@ -57,23 +57,23 @@ pub enum Mutation {
     AbsentStandbyUnmarked,
     /// A daemon begins an epoch that was agreed before it started.
     EarlierEpochBegun,
-    /// A promise does not say that the WAL is damaged.
+    /// A promise does not report that the WAL is damaged.
     DamageUnreported,
     /// The fork of a promotion is not compared with the position that its election requires.
     ForkUnchecked,
     /// A switchover's candidate is promoted whatever it has received.
     CandidateUnchecked,
-    /// A node starts and copies in a pause as it would without.
+    /// A node starts and clones its server as if there were no pause.
     HandsOn,
-    /// The leader takes time for proof also in a pause.
+    /// The leader relies on lease expiry during a pause, too.
     PauseTimed,
-    /// A failover by hand may lose what was acknowledged although nobody said so.
+    /// A manual failover may lose acknowledged commits without the operator's consent.
     LossUnasked,
-    /// The leader takes the time of whatever is scheduled for come.
+    /// The leader treats every scheduled time as reached.
     TimeIgnored,
-    /// The leader does not hear of the tag `nofailover`.
+    /// The leader does not receive the tag `nofailover`.
     TagUnheard,
-    /// Whoever was taken out goes on.
+    /// A removed member keeps running.
     LeaverStays,
     /// A new primary does not archive the segments that the former one left.
     ArchiveNotInherited,
@@ -154,7 +154,7 @@ impl Mutation {
     ];
 }
 
-/// The first promise that is heard is taken for proof.
+/// Treats the first promise that arrives as sufficient proof.
 pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluation, now: Moment) {
     let Some(epoch) = state
         .primacy
@@ -199,7 +199,7 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluati
     judgement.verdict = Verdict::Propose(act, "one was heard".to_owned());
 }
 
-/// The holder has ended its epoch for a candidate: nothing else is asked.
+/// Promotes the candidate without further checks once the holder has ended its epoch.
 pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Evaluation) {
     let begun = state.switchover.as_ref().and_then(|asked| asked.of(state.epoch));
     if let Some(begun) = begun.filter(|_| ended) {

@@ -1,9 +1,9 @@
-//! The network: every directed link may be cut, lose, delay, double and so reorder what goes over it.
+//! The network: every directed link may be cut, or may lose, delay, duplicate and so reorder messages.
 
 use super::domains::SITES;
 use super::random::SeededRng;
 
-/// How bad the weather is.
+/// The rates of loss, delay and duplication.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetworkQuality {
     pub loss: u64,
@@ -21,7 +21,7 @@ pub struct Net {
     pub weather: NetworkQuality,
     /// Members that Raft's appends do not reach, while everything else does.
     pub raft_deaf: Vec<bool>,
-    /// The bad weather spares Raft.
+    /// Raft's messages are exempt from loss and delay.
     pub raft_calm: bool,
     /// Standbys that no WAL reaches.
     pub starved: Vec<bool>,
@@ -38,7 +38,7 @@ pub struct Net {
     pub round_trip_ms: u64,
 }
 
-/// Faults that wait for their moment.
+/// Faults that wait for a trigger.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PendingFaults {
     pub promise: bool,
@@ -90,12 +90,12 @@ impl Net {
         !self.cut[from * self.nodes + to]
     }
 
-    /// A connection needs both ways.
+    /// A connection needs both directions.
     pub fn connects(&self, a: usize, b: usize) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    /// WAL goes from here to there.
+    /// Whether WAL can be sent from one node to the other.
     pub fn feeds(&self, from: usize, to: usize) -> bool {
         self.passes(from, to) && !self.starved[to] && self.blocked != Some(from)
     }

@@ -1,4 +1,4 @@
-//! One machine: its clock, its disk, and the processes that a crash takes away.
+//! One machine: its clock, its disk, and the processes that a crash ends.
 
 use super::postgres::Pg;
 use super::raft::Raft;
@@ -12,14 +12,14 @@ use matriarch_core::node::{Core, LeaderAnswer, Operation, Probed};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-/// Between the Raft ids that one machine has had.
+/// The distance between successive Raft ids of one machine.
 pub const JOINED: u64 = 100;
 /// The names of the machines.
 pub const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// The major version with which every run begins.
 pub const MAJOR: u32 = 15;
 
-/// The boot-time clock: an offset, and a rate that is a little wrong.
+/// The boot-time clock: an offset, and a small drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     pub since: u64,
@@ -49,7 +49,7 @@ impl Clock {
 pub struct Job {
     pub id: u64,
     pub operation: Operation,
-    /// A proof's record in the log, once it was written.
+    /// A proof's record in the WAL, once it was written.
     pub record: Option<usize>,
     /// Why it has failed; what it started is being stopped.
     pub failed: Option<String>,
@@ -77,10 +77,10 @@ pub struct LeaseRequest {
     pub epoch: Epoch,
 }
 
-/// The leader's proposal under way.
+/// The leader's pending proposal.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingProposal {
-    /// Its place in the log and its term, once it is there.
+    /// Its log index and term, once it is appended.
     pub place: Option<(usize, u64)>,
     /// The epoch it was decided in.
     pub epoch: Epoch,
@@ -88,12 +88,12 @@ pub struct PendingProposal {
     pub until: u64,
 }
 
-/// Everything that dies with the daemon.
+/// The state that is lost when the daemon exits.
 pub struct Daemon {
     pub run: u64,
-    /// The decisions of this node: the very ones that ship.
+    /// The product's node state machine.
     pub core: Core,
-    /// The decisions of the Raft leader.
+    /// The product's leader state machine.
     pub lead: leader::Core,
     pub member_reports: MemberReports,
     pub lease: Lease,
@@ -109,7 +109,7 @@ pub struct Daemon {
     pub pass_due: bool,
     pub lead_due: bool,
     pub proposing: Option<PendingProposal>,
-    /// The duty when it looked last, for the telling.
+    /// The duty at the last iteration, for the trace.
     pub owed: String,
 }
 
@@ -123,7 +123,7 @@ pub struct Guard {
     pub waking: bool,
 }
 
-/// The place of a machine's guard: while there is none, no deadline is enforced.
+/// A machine's guard, if any: while there is none, no deadline is enforced.
 pub struct GuardSlot<'a>(pub &'a mut Option<Guard>);
 
 impl Enforcer for GuardSlot<'_> {
@@ -141,7 +141,7 @@ impl Enforcer for GuardSlot<'_> {
     fn disarm(&mut self) {
         if let Some(guard) = self.0.as_mut().filter(|guard| guard.fencing.is_none()) {
             guard.armed = None;
-            // What it slept towards may be years away.
+            // Its previous deadline may be years away.
             guard.waking = false;
         }
     }
@@ -151,14 +151,14 @@ impl Enforcer for GuardSlot<'_> {
     }
 }
 
-/// What faults hold up on a machine.
+/// The parts of a machine that faults have stalled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Delays {
-    /// Everything on it stands still until then.
+    /// The whole machine is stalled until then.
     pub machine_until: u64,
-    /// Its daemon does.
+    /// Its daemon is stalled until then.
     pub daemon_until: u64,
-    /// Its data disk does.
+    /// Its data disk is stalled until then.
     pub disk_until: u64,
     /// This postmaster starts no sessions.
     pub no_logins: Option<u64>,
@@ -184,7 +184,7 @@ pub struct Node {
     pub config: Arc<Config>,
     /// How often it joined; it has another Raft id each time.
     pub joined: u64,
-    /// What node.json holds: it survives everything.
+    /// The contents of node.json, which survive every crash.
     pub ledger: Facts,
     pub raft: Raft,
     pub state: Arc<State>,
@@ -201,7 +201,7 @@ pub struct Node {
     pub jobs: std::collections::BTreeMap<matriarch_core::cluster::Revision, super::restore::RunningJob>,
     /// The gate of this node is open, in this epoch.
     pub gate: Option<Epoch>,
-    /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.
+    /// The postmaster that ran when an operator requested an operation that replaces it; that is allowed during a pause, too.
     pub excused: Option<u64>,
     /// Its binary was replaced since its daemon was last stopped.
     pub is_outdated: bool,
@@ -246,14 +246,14 @@ impl Node {
         self.joined * JOINED + self.me as u64 + 1
     }
 
-    /// Whoever was taken out is answered by nobody, under whatever id it had then.
+    /// A removed member gets no responses, under any of its former ids.
     pub fn has_no_place_for(&self, report: &Report) -> bool {
         let state = &self.state;
         let is_out = state.is_removed(report.member()) && state.member(report.member()).is_none();
         is_out || state.is_retired(report.info.raft_id)
     }
 
-    /// Its file says whether it may ever be promoted.
+    /// Sets the tag `nofailover` in its node file.
     pub fn tag(&mut self, nofailover: bool) {
         if self.config.tags.nofailover != nofailover {
             Arc::make_mut(&mut self.config).tags.nofailover = nofailover;
@@ -268,20 +268,20 @@ impl Node {
         self.settings = settings;
     }
 
-    /// The operation of this number.
+    /// The operation with this id.
     pub fn job(&mut self, id: u64) -> Option<&mut Job> {
         self.daemon.as_mut()?.jobs.iter_mut().find(|job| job.id == id)
     }
 }
 
-/// Where a member stands in the list of machines.
+/// The index of a member in the list of machines.
 pub fn place(state: &State, name: &MemberName) -> usize {
     state
         .member(name)
         .map_or(0, |member| place_of_id(member.info.raft_id))
 }
 
-/// Where a machine of this name, or with a member of this Raft id, stands in the list.
+/// The index of the machine with this name, or with a member of this Raft id.
 pub fn place_of(host: &str) -> usize {
     NAMES.iter().position(|name| *name == host).unwrap_or(0)
 }

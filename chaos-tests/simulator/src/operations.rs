@@ -12,9 +12,9 @@ use matriarch_core::node::{DesiredConfig, Operation, OperationResult, Slot, Stop
 use matriarch_core::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
 
-/// How long a stop waits for those who stream: shorter than in the product, so that runs see what comes after.
+/// How long a stop waits for streaming standbys: shorter than in the product, so that runs cover what follows.
 const PATIENCE: u64 = 3_000_000;
-/// How often an operation asks whether it is there.
+/// Interval at which an operation polls for its completion.
 pub const POLL: u64 = 8_000;
 
 pub fn again(world: &mut World, n: usize, id: u64, us: u64, stage: u8) {
@@ -23,7 +23,7 @@ pub fn again(world: &mut World, n: usize, id: u64, us: u64, stage: u8) {
     }
 }
 
-/// An operation goes on.
+/// Advances an operation.
 pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
     let Some(job) = world.nodes[n].job(id).cloned() else {
         return;
@@ -164,7 +164,7 @@ fn inspect(world: &mut World, n: usize) {
 fn read_end(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
     let (end, fork) = (pg.readable_end(), pg.fork(pg.timeline()));
-    // Every other one has all of its log to redo.
+    // Every other server has to replay all of its WAL.
     let redo = if pg.pm.is_multiple_of(2) { Lsn(0) } else { end.lsn };
     let is_damaged = end < world.nodes[n].pg.end();
     daemon::finish(
@@ -209,7 +209,7 @@ fn promote(
         let slow = world.nodes[n].delays.promotion;
         let pg = &mut world.nodes[n].pg;
         pg.epoch = Some(epoch);
-        // From the request on it asks nobody for more.
+        // From the request on, it fetches no more WAL.
         pg.upstream = None;
         let pm = pg.pm;
         let (low, high) = if slow { (800, 4_000) } else { (20, 200) };
@@ -246,7 +246,7 @@ fn clean_up(world: &mut World, n: usize, job: &Job, why: String) {
     }
 }
 
-/// Ends what is left of a server.
+/// Kills the remaining processes of a server.
 pub fn press(world: &mut World, n: usize) {
     let pm = world.nodes[n].pg.pm;
     match world.nodes[n].pg.proc {
@@ -256,7 +256,7 @@ pub fn press(world: &mut World, n: usize) {
     }
 }
 
-/// Clients are sent away, and everybody who streams is given everything, the record of the stop too.
+/// Clients are disconnected, and every streaming standby receives all WAL, including the shutdown record.
 pub fn stop_cleanly(world: &mut World, n: usize, id: u64) {
     let (record, now) = (world.fresh(), world.now);
     let pg = &mut world.nodes[n].pg;
@@ -320,7 +320,7 @@ fn source_serves(world: &World, n: usize, source: usize) -> bool {
     leads && world.net.connects(n, source)
 }
 
-/// Where data that went its own way is followed with.
+/// Follows the primary with diverged data, without a rewind.
 fn follow_as_it_is(world: &mut World, n: usize, source: usize) {
     let pg = &mut world.nodes[n].pg;
     (pg.present, pg.upstream) = (true, Some((source, true)));
@@ -455,7 +455,7 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredC
     daemon::finish(world, n, Slot::Main, OperationResult::Promised(promise));
 }
 
-/// Ends the walsenders of the dropped, writes a record, and waits until enough standbys have it.
+/// Ends the walsenders of the dropped standbys, writes a record, and waits until enough standbys have it.
 fn prove(world: &mut World, n: usize, job: &Job, proof: &Proof, stage: u8) {
     if world.mutation == Mutation::SettleUnproved {
         return daemon::finish(world, n, Slot::Proof, OperationResult::Succeeded);

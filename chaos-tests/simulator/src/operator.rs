@@ -1,4 +1,4 @@
-//! What operators ask for: another primary, a pause and its end, another ttl; and what must become of it.
+//! Operators' requests (switchovers, failovers, pauses, changes of the ttl), and the checks of their results.
 
 use super::events::Event;
 use super::faults::{Fault, FaultTarget};
@@ -16,11 +16,11 @@ use matriarch_core::procedure::{self, Proposal};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Later than this after its time nothing that was scheduled begins: one and a half `loop_wait`, and a proposal.
+/// No scheduled operation starts later than this after its time: one and a half `loop_wait`, and a proposal.
 const LATE_MS: u64 = 21_000;
-/// By then every leader that can promote anybody has heard of a tag.
+/// By then every leader that can promote a member has received a changed tag.
 const TAG_HEARD_US: u64 = 11_500_000;
-/// An operator tries again so soon.
+/// Interval at which an operator retries.
 const AGAIN_MS: u64 = 200;
 
 /// The time of a run, which begins in 1970, as an operator types it.
@@ -33,7 +33,7 @@ fn iso(ms: u64) -> String {
     )
 }
 
-/// What was judged is agreed on, unless something else is first.
+/// Proposes the decided change; it is rejected if another change is committed first.
 pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>) -> Option<Act>) {
     let leader = FaultTarget::Leader.node(world);
     let node = &world.nodes[leader];
@@ -68,7 +68,7 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
     }
 }
 
-/// At once, or in so many milliseconds.
+/// Requests a switchover, at once or after this many milliseconds.
 pub fn switchover(world: &mut World, to: Option<FaultTarget>, in_ms: Option<u64>) {
     let candidate = to.map(|who| world.nodes[who.node(world)].name.0.clone());
     let holder = world.agreed().primacy.last().map(|(holder, _)| holder.0.clone());
@@ -84,7 +84,7 @@ pub fn switchover(world: &mut World, to: Option<FaultTarget>, in_ms: Option<u64>
     );
 }
 
-/// Nobody says so of a machine that runs, and it is said for one that does.
+/// Accepts data loss only while the primary's machine is down, and names a candidate whose machine runs.
 pub fn accept_loss(world: &mut World, to: FaultTarget) {
     let (lost, first, count) = (
         FaultTarget::Primary.node(world),
@@ -100,7 +100,7 @@ pub fn accept_loss(world: &mut World, to: FaultTarget) {
     }
 }
 
-/// In a pause the word that accepts a loss says too that the primary is gone: no operator of ours lies.
+/// During a pause, accepting data loss also confirms that the primary is down; simulated operators never confirm that falsely.
 pub fn failover(world: &mut World, to: FaultTarget, accept_data_loss: bool) {
     let primary = &world.nodes[FaultTarget::Primary.node(world)];
     if accept_data_loss && world.agreed().pause.is_unbounded() && primary.pg.proc != Proc::Down {
@@ -119,7 +119,7 @@ pub fn failover(world: &mut World, to: FaultTarget, accept_data_loss: bool) {
     );
 }
 
-/// Asks one node for something, as soon as its daemon runs.
+/// Sends a request to one node, as soon as its daemon runs.
 pub fn order_node(world: &mut World, who: FaultTarget, order: NodeRequest) {
     let n = who.node(world);
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
@@ -137,7 +137,7 @@ pub fn unschedule(world: &mut World) {
     });
 }
 
-/// Judges something by what the leader sees.
+/// Evaluates a function on the leader's view.
 pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T) -> Option<T> {
     let node = &world.nodes[leader];
     let agreed = Agreed {
@@ -211,7 +211,7 @@ pub fn pause(world: &mut World) {
     configure(world, true, None);
 }
 
-/// Asked for until it is agreed, also where the pause itself was proposed and nobody knows what becomes of it.
+/// Requests the end of the pause until it is agreed, even if the outcome of the pause's own proposal is still unknown.
 pub fn resume(world: &mut World) {
     let pauses = |act: &Act| matches!(act, Act::Configure { paused: true, .. });
     if !world.agreed().pause.is_on() && !is_under_way(world, pauses) {
@@ -229,7 +229,7 @@ pub fn is_under_way(world: &World, act: impl Fn(&Act) -> bool) -> bool {
     })
 }
 
-/// P5: what an operator asked for has an end, and the cluster serves.
+/// P5: every operator's request has ended, and the cluster serves clients.
 pub fn check_settled(world: &mut World) {
     if let Some(asked) = &world.agreed().switchover {
         let what = format!("P5: a {} asked for in calm is not over: {asked:?}", asked.word());
@@ -240,7 +240,7 @@ pub fn check_settled(world: &mut World) {
     }
 }
 
-/// P7: in a pause nobody starts, stops, rewinds or copies a server but for an operator.
+/// P7: during a pause, a server is started, stopped, rewound or cloned only at an operator's request.
 pub fn check_hands_off(world: &mut World, n: usize, what: &str) {
     let node = &world.nodes[n];
     if node.state.pause.is_on() && node.excused.is_none() {
@@ -248,7 +248,7 @@ pub fn check_hands_off(world: &mut World, n: usize, what: &str) {
     }
 }
 
-/// P7: in a pause primacy moves for nobody but an operator, or where it was on its way.
+/// P7: during a pause, the primary changes only at an operator's request, or if the change had already begun.
 pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Command) {
     let moves = matches!(
         command.act,
@@ -265,7 +265,7 @@ pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Comm
     }
 }
 
-/// What operators said bounds what is decided: looked at where a command is applied first.
+/// Checks a command against the operators' requests when it is first applied.
 pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Command) {
     if world.agreed().revision != before.revision {
         return;
@@ -292,7 +292,7 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
     }
 }
 
-/// P5: what is scheduled begins at its time, P7: and not in a pause.
+/// P5: a scheduled operation starts at its time. P7: it does not start during a pause.
 fn check_begun(world: &mut World, n: usize, before: &State) {
     world.oracle.scheduled += 1;
     let at = before.switchover.as_ref().and_then(|asked| asked.at.as_ref());

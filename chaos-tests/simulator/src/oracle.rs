@@ -1,22 +1,22 @@
-//! The promises, each checked at the event that could break it.
+//! The guarantees, each checked at the event that could violate it.
 
 use super::postgres::Proc;
 use super::world::World;
 use matriarch_core::cluster::{Command, Epoch, Outcome, Revision, State, SyncMode, Vote};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// What was seen, and the first promise that broke.
+/// The recorded history, and the first violated guarantee.
 pub struct Oracle {
     pub broken: Option<String>,
-    /// Records that somebody was told of, or could read at a gate, and in which epoch.
+    /// Records that were acknowledged to a client, or were readable at an open gate, and in which epoch.
     must: BTreeMap<u64, Epoch>,
-    /// Gates that opened: epoch, node, everything in its log.
+    /// Gates that opened: epoch, node, all of its WAL records.
     served: Vec<(Epoch, usize, HashSet<u64>)>,
-    /// How each epoch came about: the rule, and whether commits waited for standbys before it.
+    /// How each epoch began: the rule, and whether commits waited for standbys before it.
     epochs: BTreeMap<Epoch, (String, bool)>,
-    /// Epochs that an operator said rows may be lost for.
+    /// Epochs for which an operator accepted data loss.
     lossy: BTreeSet<Epoch>,
-    /// Since when a node's file has said that it is never to be promoted.
+    /// Since when a node has been tagged `nofailover`.
     pub tagged_since: Vec<Option<u64>>,
     /// A node and its postmaster, for a later comparison.
     pub marked: Option<(usize, u64)>,
@@ -24,9 +24,9 @@ pub struct Oracle {
     pub taken_out: u64,
     postmasters: BTreeMap<Epoch, (usize, u64)>,
     timelines: BTreeMap<u32, usize>,
-    /// Since when a node has had no way to a majority.
+    /// Since when a node has been unable to reach a majority.
     cut_since: Vec<Option<u64>>,
-    /// Machines that stood still: nothing bounds what they answer then.
+    /// Machines that were stalled: no time limit applies to their responses.
     pub stood_still: Vec<bool>,
     longest_ttl_ms: u64,
     /// The newest revision, and whether commits waited for standbys in it.
@@ -68,19 +68,19 @@ impl Oracle {
         }
     }
 
-    /// Epochs that began because an operator wanted it.
+    /// Epochs that began at an operator's request.
     pub fn handed_over(&self) -> u64 {
         let by_order =
             |(rule, _): &&(String, bool)| ["switchover", "manual-failover"].contains(&rule.as_str());
         self.epochs.values().filter(by_order).count() as u64
     }
 
-    /// Whether an operator accepted a loss, and it came to that.
+    /// Whether a failover with accepted data loss took place.
     pub fn gives_up(&self) -> bool {
         !self.lossy.is_empty()
     }
 
-    /// An operator's explicit word: what was acknowledged before may be lost with it.
+    /// Records an operator's consent to the loss of earlier acknowledged commits.
     pub fn may_lose(&mut self, epoch: Epoch) {
         self.lossy.insert(epoch);
     }
@@ -158,7 +158,7 @@ fn check_alone(world: &mut World, n: usize, epoch: Epoch) {
     }
 }
 
-/// A client is told that its write is done.
+/// A commit is acknowledged to a client.
 pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
     world.oracle.acknowledged += 1;
     super::domains::check_commit(world, n, id);
@@ -173,7 +173,7 @@ pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
         world.break_promise(format!("P4: {n} acknowledges {ms} ms after it lost the majority"));
     }
     let later = world.oracle.served.iter().find(|(of, _, log)| {
-        // Nothing bounds a machine that stands still, and nobody was asked for a promise.
+        // No time limit applies to a stalled machine, and no promise was requested.
         let excused = world.oracle.lossy.contains(of) && world.oracle.stood_still[n];
         *of > epoch && !log.contains(&id) && !excused
     });
@@ -186,7 +186,7 @@ pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
     world.oracle.must.entry(id).or_insert(epoch);
 }
 
-/// Clients are let in.
+/// A gate opens for clients.
 pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
     world.oracle.gates += 1;
     world.say(|| format!("{n}: gate opens in epoch {epoch}"));
@@ -197,8 +197,8 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
         .get(&epoch)
         .map(|(rule, _)| rule.clone())
         .unwrap_or_default();
-    // Without synchronous standbys a failover by the end of a lease may cost what nobody had received; also one
-    // that never came as far as its gate, before this one.
+    // Without synchronous standbys, a failover after lease expiry may lose WAL that no standby had received. So may an earlier
+    // one whose gate never opened.
     let last = world.oracle.served.last().map_or(Epoch(0), |(of, ..)| *of);
     let may_lose = world
         .oracle
@@ -268,7 +268,7 @@ pub fn timeline_begins(world: &mut World, n: usize, timeline: u32, epoch: Epoch)
     }
 }
 
-/// Who has a way to a majority now.
+/// Records which nodes can reach a majority now.
 pub fn note_reach(world: &mut World) {
     let count = world.nodes.len();
     let alive = |n: usize| world.nodes[n].daemon.is_some();

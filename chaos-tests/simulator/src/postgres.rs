@@ -1,13 +1,13 @@
-//! One PostgreSQL as far as a promise depends on it: its log on disk, its process, who streams, who waits.
+//! One PostgreSQL server as far as the guarantees depend on it: its WAL, its processes, its streams and its waiting commits.
 
 use super::random::SeededRng;
 use matriarch_core::cluster::{Epoch, Fork, Lsn, Timeline, WalEnd};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Where every log begins.
+/// The first WAL position.
 pub const FIRST: u64 = 0x500_0000;
 
-/// One record of the log; its id is unique in the world, so two logs are compared by what they say.
+/// One WAL record; its id is unique in the run, so the WAL of two servers can be compared by content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
     pub id: u64,
@@ -17,10 +17,10 @@ pub struct Record {
     pub epoch: Epoch,
 }
 
-/// What the process does.
+/// The state of the server's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proc {
-    /// Nothing of it lives.
+    /// No process is running.
     Down,
     /// The postmaster is gone; backends may be left.
     Ending,
@@ -32,7 +32,7 @@ pub enum Proc {
     Primary,
 }
 
-/// `synchronous_standby_names` as the server has it: how many of whom must have a commit.
+/// `synchronous_standby_names` as the server has it: how many of which standbys must have a commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names {
     pub text: String,
@@ -63,7 +63,7 @@ impl Names {
 /// A commit that waits for standbys.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
-    /// How long the log must be there.
+    /// The WAL length that the standbys must reach.
     pub upto: usize,
     pub id: u64,
     pub epoch: Epoch,
@@ -85,10 +85,10 @@ pub struct Pg {
     pub damage: Option<super::disks::Damage>,
     pub histories: BTreeMap<u32, (u32, u64)>,
     pub proc: Proc,
-    /// Which postmaster; new with every start.
+    /// Identifies the postmaster; changes with every start.
     pub pm: u64,
     pub epoch: Option<Epoch>,
-    /// `primary_conninfo`: whom it streams from, and whether under its plain name.
+    /// `primary_conninfo`: its upstream, and whether it streams under its plain name.
     pub upstream: Option<(usize, bool)>,
     /// `primary_conninfo` names the other site instead.
     pub follows_site: bool,
@@ -97,12 +97,12 @@ pub struct Pg {
     pub receiver: Option<u64>,
     pub received_since_start: bool,
     pub names: Names,
-    /// What its daemon wrote last.
+    /// The `synchronous_standby_names` that its daemon wrote last.
     pub written_names: String,
     pub waits: Vec<Wait>,
-    /// It was asked to stop cleanly, and takes no more writes.
+    /// It was asked to stop cleanly, and accepts no more writes.
     pub stopping: Option<u64>,
-    /// What was there when it last became primary: everybody sees that.
+    /// The WAL that it had when it last became primary, which is visible to all clients.
     pub base: usize,
 }
 
@@ -200,7 +200,7 @@ impl Pg {
         self.log.len()
     }
 
-    /// The processes are gone. What was not flushed may be lost, or all of it after a power cut.
+    /// The processes have exited. Unflushed WAL may be lost; after a power failure, all of it is.
     pub fn crash(&mut self, power: bool, dice: &mut SeededRng) {
         self.drop_damaged();
         let kept = if power {
@@ -231,7 +231,7 @@ impl Pg {
         None
     }
 
-    /// The newest timeline it knows of, which it makes for (`recovery_target_timeline = latest`).
+    /// The newest timeline it knows of, which is its recovery target (`recovery_target_timeline = latest`).
     pub fn target(&self) -> u32 {
         let known = self
             .histories
@@ -240,12 +240,12 @@ impl Pg {
         known.max(self.timeline().0)
     }
 
-    /// Whether PostgreSQL would let a log that ends there stream: it compares numbers only.
+    /// Whether PostgreSQL would let a standby whose WAL ends there stream: it compares only timeline numbers and positions.
     pub fn lets_stream(&self, end: WalEnd) -> bool {
         self.left_at(end.timeline.0).is_some_and(|left| end.lsn.0 <= left)
     }
 
-    /// Where pg_rewind sees the two logs part: by their histories' numbers only.
+    /// The point of divergence that pg_rewind finds, from the timeline histories alone.
     pub fn rewind_point(&self, target: &Self) -> Option<u64> {
         if self.timeline() == target.timeline() {
             return None;

@@ -65,7 +65,7 @@ pub struct Case {
 }
 
 impl Script {
-    /// One script for each way through a procedure.
+    /// One script for each path through a procedure.
     pub const ALL: [Self; 7] = [
         Self::RollingRestart,
         Self::SiteSwitch,
@@ -112,7 +112,7 @@ impl Case {
     }
 }
 
-/// What the simulation has seen of procedures.
+/// The simulation's record of procedures.
 #[derive(Default)]
 pub struct Watch {
     trap: Option<(usize, Disturbance)>,
@@ -234,7 +234,7 @@ pub fn is_well(world: &World) -> bool {
     world.procedures.scripts == 0 && state.running().all(waits) && is_clean
 }
 
-/// Checks a change of the state when it is first applied, and springs the trap.
+/// Checks a change of the state when it is first applied, and triggers the pending disturbance.
 pub fn check_agreed(world: &mut World, before: &State, state: &State) {
     world.procedures.cutovers += u64::from(before.system_id != state.system_id);
     super::restore::check_agreed(world, before, state);
@@ -330,7 +330,7 @@ fn overlap(state: &State) -> Option<String> {
     (moving.len() > 1).then(|| moving.join(" and "))
 }
 
-/// Whether an outcome is what has happened.
+/// Whether a recorded outcome matches what has happened.
 fn is_true(world: &World, state: &State, procedure: &Procedure, outcome: &ProcedureOutcome) -> bool {
     let has_succeeded = matches!(outcome, ProcedureOutcome::Succeeded(_));
     let mut members = world.nodes.iter().enumerate().filter(|(_, node)| {

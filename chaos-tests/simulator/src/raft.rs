@@ -1,16 +1,17 @@
-//! Raft as far as the judgement depends on it: terms, pre-votes, votes, a replicated log, ReadIndex rounds, hand-over.
+//! Raft as far as the decision code depends on it: terms, pre-votes, votes, a replicated log, ReadIndex rounds, leadership
+//! transfer.
 
 use super::random::SeededRng;
 use matriarch_core::cluster::Command;
 use std::rc::Rc;
 
-/// Between two heartbeats, microseconds.
+/// Interval between heartbeats, microseconds.
 const HEARTBEAT: u64 = 50_000;
 const ELECTION_MIN: u64 = 200_000;
 const ELECTION_MAX: u64 = 400_000;
 /// A leader that no majority answered for this long does not count as leading.
 const FRESH: u64 = ELECTION_MAX;
-/// So many entries travel in one message.
+/// Maximum number of entries in one message.
 const BATCH: usize = 32;
 
 /// One entry of the log; without a command it is a leader's first.
@@ -21,7 +22,7 @@ pub struct Entry {
     pub command: Option<Rc<Command>>,
 }
 
-/// What travels between the members.
+/// A message between voters.
 #[derive(Clone, Debug)]
 pub enum RaftMessage {
     Ask {
@@ -45,7 +46,7 @@ pub enum RaftMessage {
     },
     Appended {
         term: u64,
-        /// How much of the log is the same, or what to send from.
+        /// The length of the matching log, or the index from which to resend.
         level: Result<usize, usize>,
         round: u64,
         sent: u64,
@@ -86,11 +87,11 @@ pub struct Raft {
     voted: Option<usize>,
     pub log: Vec<Entry>,
     pub commit: usize,
-    /// How much of the log the state machine has seen.
+    /// How much of the log the state machine has applied.
     pub applied: usize,
     role: Role,
     pub leader: Option<usize>,
-    /// When a leader was last heard.
+    /// When the last message from a leader arrived.
     pub heard: u64,
     deadline: u64,
 }
@@ -114,7 +115,7 @@ impl Raft {
         }
     }
 
-    /// What is on disk stays: term, vote, log, and the state that was built of it.
+    /// Keeps the persistent state: term, vote, log, and the state machine.
     pub fn reboot(&mut self, now: u64, dice: &mut SeededRng) {
         self.role = Role::Follower;
         self.leader = None;
@@ -140,7 +141,7 @@ impl Raft {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The term it leads, with its own first entry applied; `fresh` asks for a majority that answered lately.
+    /// The term in which it leads, with its own first entry applied; `fresh` requires a recent response from a majority.
     pub fn lead(&self, now: u64, fresh: bool) -> Option<u64> {
         let Role::Leader(lead) = &self.role else {
             return None;
@@ -154,7 +155,7 @@ impl Raft {
         (self.applied > lead.first && (!fresh || quorum_at + FRESH > now)).then_some(self.term)
     }
 
-    /// Begins a round that proves the leadership; answers its number and what must be applied then.
+    /// Starts a round that confirms the leadership; returns its number and the index that must be applied by then.
     pub fn confirm(&mut self, now: u64) -> Option<(u64, usize, Out)> {
         let Role::Leader(lead) = &mut self.role else {
             return None;
@@ -172,7 +173,7 @@ impl Raft {
         acked + 1 >= self.majority()
     }
 
-    /// Appends a command; answers its place and term.
+    /// Appends a command; returns its index and term.
     pub fn propose(&mut self, command: Rc<Command>, now: u64) -> Option<(usize, u64, Out)> {
         matches!(self.role, Role::Leader(_)).then_some(())?;
         let entry = Entry {

@@ -1,6 +1,6 @@
-//! Dice that one seed replays exactly (splitmix64).
+//! A random number generator that a seed reproduces exactly (splitmix64).
 
-/// The dice.
+/// The generator.
 #[derive(Clone, Debug)]
 pub struct SeededRng(u64);
 

@@ -1,4 +1,4 @@
-//! Reports, their answers and the leases in them, as `src/node/reporter.rs` and `src/leader/peer_service.rs` carry them.
+//! Reports, their responses and the leases in them, as `src/node/reporter.rs` and `src/leader/peer_service.rs` carry them.
 
 use super::events::{Event, Message};
 use super::guard;
@@ -109,7 +109,7 @@ pub fn receive(world: &mut World, from: usize, n: usize, report: Report, serial:
     grant_confirmed(world, n);
 }
 
-/// Reports whose round a quorum has answered get their lease.
+/// Grants leases for the reports whose round a quorum has confirmed.
 pub fn grant_confirmed(world: &mut World, n: usize) {
     let now_us = world.now;
     let node = &mut world.nodes[n];
@@ -170,7 +170,7 @@ pub fn replied(world: &mut World, from: usize, n: usize, answer: Option<Box<Repo
     let interval = world.nodes[n].settings.report_interval_ms * 1_000;
     let Some(daemon) = world.daemon(n) else { return };
     let line = &mut daemon.lines[from];
-    // The ask had its deadline; a later answer finds nobody waiting.
+    // The request has timed out; a later response is discarded.
     if line.serial != serial || line.asked.take().is_none() {
         return;
     }

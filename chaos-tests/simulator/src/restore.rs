@@ -1,7 +1,7 @@
 //! Restores of the whole cluster: the repository, the copies, and the cutover.
 //!
 //! Which job a node has, when it moves its data and what the leader agrees on is decided by the product. The repository is modelled as
-//! the log of each timeline as far as its primary has archived it on request, and a copy as a prefix of such a log.
+//! the WAL of each timeline as far as its primary has archived it on request, and a copy as a prefix of that WAL.
 
 use super::daemon;
 use super::events::{Event, Message};
@@ -70,7 +70,8 @@ pub fn request(world: &mut World, order: &BackupRequest) {
     operator::request(world, |view| backup::request(view, order));
 }
 
-/// Starts and ends the node's jobs. As in the daemon, a job is void when the order changes or the daemon ends, and an error is final.
+/// Starts and ends the node's jobs. As in the daemon, a job is void when the required job changes or the daemon ends, and an error is
+/// final.
 pub fn work(world: &mut World, n: usize) {
     let Some(run) = world.daemon(n).map(|daemon| daemon.run) else {
         return;

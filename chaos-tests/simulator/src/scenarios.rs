@@ -9,46 +9,46 @@ use super::procedure::Case;
 use super::random::SeededRng;
 use matriarch_core::cluster::SyncMode;
 
-/// The run of a run.
+/// The sequence of faults in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// Anything, at any time.
+    /// Random faults at random times.
     Mix,
     /// The primary is cut off and its daemon hangs.
     CutAndHung,
-    /// The leader hears nobody, then dies while the primary is cut off.
+    /// The leader receives no messages, then dies while the primary is cut off.
     LeaderDeaf,
-    /// The leader dies together with the way to the primary.
+    /// The leader dies together with the link to the primary.
     LeaderLost,
-    /// The lead is handed over a moment before the primary is cut off.
+    /// Leadership is transferred a moment before the primary is cut off.
     HandOverAndCut,
-    /// Answers arrive late, then not at all.
+    /// Responses arrive late, then not at all.
     LateAnswers,
     /// The primary leads, and is cut off.
     LeadsAndServes,
     /// A longer `ttl` is lowered while the primary is cut off.
     TtlLowered,
-    /// The postmaster of the primary dies again and again.
+    /// The postmaster of the primary dies repeatedly.
     PostmasterDies,
     /// The same together with its daemon.
     BothDie,
     /// A new holder learns of its epoch late.
     LateHolder,
-    /// The standbys are dropped, and the primary dies on the way.
+    /// The standbys are dropped, and the primary dies during that change.
     NarrowAndDie,
-    /// Somebody empties the primary's names while nothing reaches the standbys, and it dies.
+    /// The primary's `synchronous_standby_names` is cleared externally while no WAL reaches the standbys, and it dies.
     NamesTaken,
     /// Nothing reaches the standbys, and the primary dies.
     LagAndDie,
-    /// One that promised crashes.
+    /// A standby that promised crashes.
     PromiseAndCrash,
     /// One standby is behind when the primary dies.
     OneBehind,
     /// A standby that has not replayed what it has is restarted, then the primary dies.
     RestartedStandby,
-    /// A promoted node loses power before it can say so.
+    /// A promoted node loses power before it can report its promotion.
     PromotedAndGone,
-    /// The primary is started again with what nobody acknowledged, and dies.
+    /// The primary is restarted with unacknowledged commits, and dies.
     RestartAndDie,
     /// The primary comes back with records that its successor lacks.
     TailLost,
@@ -62,31 +62,31 @@ pub enum Scenario {
     DamagedAndDie,
     /// A switchover to a standby whose unreplayed WAL is damaged, before or after it is read.
     DamagedSwitch,
-    /// An operator wants another primary, and nothing else happens.
+    /// An operator requests a switchover, and nothing else happens.
     SwitchCalm,
-    /// The same, and the candidate has not received everything.
+    /// The same, and the candidate has not received all WAL.
     SwitchBehind,
-    /// The same, with anything at any time.
+    /// The same, with random faults.
     SwitchMix,
     /// A pause in which the primary ends, and its end.
     PauseAndDie,
-    /// A pause of everything, cuts included, and its end.
+    /// A pause with random faults, network partitions included, and its end.
     PauseMix,
-    /// Switchovers at a time, and nothing else happens.
+    /// Scheduled switchovers, and nothing else happens.
     ScheduledCalm,
-    /// An operator names one for a failover that lacks something, and says nothing of a loss.
+    /// An operator requests a failover to a standby that lacks WAL, without accepting data loss.
     FailoverBehind,
-    /// The same with the word that it may be lost.
+    /// The same, but data loss is accepted.
     FailoverLossy,
-    /// Both standbys are never to be promoted, and the primary dies.
+    /// Both standbys are tagged `nofailover`, and the primary dies.
     TagAndDie,
-    /// A standby is taken out and let in again, and nothing else happens.
+    /// A standby is removed and readmitted, and nothing else happens.
     TakenOut,
-    /// All of what operators may want, with anything at any time.
+    /// All kinds of operators' requests, with random faults.
     OrdersMix,
     /// Major upgrades, in which a process or a machine fails at a chosen step.
     UpgradeStep,
-    /// The same, with anything at any time.
+    /// The same, with random faults.
     UpgradeMix,
     /// Queries block replay on both standbys when the primary dies, in strict mode.
     ReadersAndDie,
@@ -98,7 +98,7 @@ pub enum Scenario {
     SitePromoted,
     /// The same while the other members lack the last WAL of the demoted site.
     SiteBehind,
-    /// Either, with anything at any time.
+    /// Either, with random faults.
     SiteMix,
     /// A procedure that is disturbed in one phase.
     Procedure(Case),
@@ -106,11 +106,11 @@ pub enum Scenario {
     ProcedureMix,
     /// Five nodes at three sites, of which one is lost; writes must resume.
     DomainLost,
-    /// The same, with anything at any time.
+    /// The same, with random faults.
     DomainMix,
     /// One member fails partly; the primary is replaced if, and only if, it must be.
     Impaired,
-    /// Several do, with anything at any time.
+    /// Several do, with random faults.
     ImpairedMix,
 }
 
@@ -171,14 +171,14 @@ impl Scenario {
         Self::SiteMix,
     ];
 
-    /// By its name.
+    /// The scenario with this name.
     pub fn named(name: &str) -> Option<Self> {
         let all = Self::TOLD.into_iter().chain(Self::OTHERS);
         all.into_iter()
             .find(|scenario| format!("{scenario:?}").eq_ignore_ascii_case(name))
     }
 
-    /// The names of all.
+    /// The names of all scenarios.
     pub fn names() -> String {
         let all = Self::OTHERS.into_iter().chain(Self::TOLD);
         all.map(|scenario| format!("{scenario:?}"))
@@ -186,7 +186,7 @@ impl Scenario {
             .join(", ")
     }
 
-    /// The run that brings a missing protection to light, and the mode it is told in.
+    /// The scenario that exposes a mutation, and the mode in which it runs.
     pub fn against(mutation: Mutation, dice: &mut SeededRng) -> (Self, SyncMode) {
         let sync = SyncMode::Quorum;
         let off = SyncMode::Off;
@@ -344,7 +344,7 @@ impl Scenario {
             }
             Self::LeadsAndServes => vec![
                 (t, F::HandOver(Primary)),
-                // It gives the lead away as soon as it looks.
+                // It transfers leadership at its next evaluation.
                 (t + dice.between(8, 100), F::Isolate(Primary, long)),
             ],
             Self::TtlLowered => vec![
@@ -508,7 +508,7 @@ impl Scenario {
                 if dice.chance(20) {
                     faults.extend(given_up(dice));
                 }
-                // Misfortunes while it is under way.
+                // Faults while it is in progress.
                 let asked = dice.between(3_000, 14_000);
                 faults.push((asked, order(dice)));
                 for _ in 0..dice.between(1, 4) {
@@ -555,7 +555,7 @@ fn mix(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
         let at = dice.between(500, 17_000);
         faults.push((at, any(mode, dice)));
     }
-    // Misfortunes rarely come alone: a few more while a failover is under way.
+    // Failures are often correlated: add a few while a failover is in progress.
     if dice.chance(60) {
         let at = dice.between(4_000, 14_000);
         let first = [
@@ -571,7 +571,7 @@ fn mix(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     faults
 }
 
-/// The primary's machine is lost, often in a pause, and an operator gives it up.
+/// The primary's machine is lost, often in a pause, and an operator accepts data loss.
 fn given_up(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let at = dice.between(4_000, 14_000);
     let mut faults = vec![
@@ -622,7 +622,7 @@ fn any(mode: SyncMode, dice: &mut SeededRng) -> Fault {
         8 => Fault::CrashGuard(who),
         9 | 10 => Fault::KillPostmaster(who),
         11 | 12 => Fault::PauseDaemon(who, ms),
-        // Without synchronous standbys a machine that stands still needs its watchdog, which is a power cut.
+        // Without synchronous standbys a stalled machine needs its watchdog, which acts like a power failure.
         13 if mode != SyncMode::Off => Fault::PauseNode(who, ms),
         13 => Fault::CrashNode(who, ms),
         14 => Fault::SlowReplay(who, true),

@@ -1,4 +1,4 @@
-//! PostgreSQL's processes: they start, are promoted, take writes, die and leave orphans.
+//! PostgreSQL's processes: they start, are promoted, accept writes, die and leave orphans.
 
 use super::events::Event;
 use super::mutation::Mutation;
@@ -145,7 +145,7 @@ pub fn orphan(world: &mut World, n: usize, pm: u64) {
     oracle::acknowledged(world, n, id, epoch);
 }
 
-/// A client's write reaches the server; answers whether it was taken.
+/// A client's write reaches the server; returns whether it was accepted.
 pub fn write(world: &mut World, n: usize, client: Option<(usize, u64)>) -> bool {
     let node = &world.nodes[n];
     let takes = node.pg.proc == Proc::Primary && node.pg.stopping.is_none();
@@ -179,7 +179,7 @@ pub fn flush(world: &mut World, n: usize, pm: u64, upto: usize) {
     release(world, n);
 }
 
-/// Commits whose wait is over are answered.
+/// Acknowledges the commits whose wait is over.
 pub fn release(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
     if pg.proc != Proc::Primary {
@@ -197,7 +197,7 @@ pub fn release(world: &mut World, n: usize) {
     }
 }
 
-/// How much of the log enough standbys have flushed, by the names in force.
+/// How much WAL enough standbys have flushed, by the current `synchronous_standby_names`.
 fn acknowledged_upto(world: &World, n: usize) -> usize {
     let names = &world.nodes[n].pg.names;
     if names.count == 0 {
@@ -214,7 +214,7 @@ fn acknowledged_upto(world: &World, n: usize) -> usize {
     flushed.get(names.count - 1).copied().unwrap_or(0)
 }
 
-/// New names are in force.
+/// A new `synchronous_standby_names` takes effect.
 pub fn take_names(world: &mut World, n: usize, names: &str) {
     if world.nodes[n].pg.names.text != names {
         world.say(|| format!("{n}: names are {names}"));

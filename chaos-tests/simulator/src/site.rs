@@ -44,7 +44,7 @@ impl Site {
     }
 }
 
-/// The poll of other clusters. A demoted cluster finds a standby cluster, and so issues a token; nobody else gets an answer.
+/// The poll of other clusters. A demoted cluster finds a standby cluster, and so issues a token; no other poll gets a response.
 pub fn survey(state: &State) -> Arc<Survey> {
     let is_demoted = state.handover.role == ClusterRole::Demoted;
     if !is_demoted && state.remote_clusters.is_empty() {

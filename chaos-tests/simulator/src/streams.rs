@@ -1,4 +1,4 @@
-//! Streaming replication: connections that hang on after a cut, records that arrive in pieces, feedback that is late.
+//! Streaming replication: connections that stay open after a link is cut, records that arrive in pieces, feedback that is late.
 
 use super::events::Event;
 use super::postgres::Proc;
@@ -7,9 +7,9 @@ use super::world::World;
 
 /// `wal_retrieve_retry_interval`, microseconds.
 const RETRY: u64 = 100_000;
-/// TCP tries again about this often on a cut link.
+/// TCP retransmits at about this interval on a cut link.
 const RESEND: u64 = 100_000;
-/// `wal_receiver_timeout` and `wal_sender_timeout` of this world.
+/// `wal_receiver_timeout` and `wal_sender_timeout` in the simulation.
 const TIMEOUT: u64 = 3_000_000;
 
 /// One walsender and its walreceiver. Each end may be open without the other.
@@ -24,7 +24,7 @@ pub struct Stream {
     pub flushed: usize,
     pub sender_open: bool,
     pub receiver_open: bool,
-    /// Nothing overtakes what was sent before.
+    /// Messages arrive in the order in which they were sent.
     last_arrival: u64,
     last_feedback: u64,
     stalled_since: Option<u64>,
@@ -86,7 +86,7 @@ pub fn connect(world: &mut World, n: usize, pm: u64) {
     pump(world, from);
 }
 
-/// Everything flushed goes to everybody who streams.
+/// Sends all flushed WAL to every streaming standby.
 pub fn pump(world: &mut World, n: usize) {
     let upto = world.nodes[n].pg.flushed;
     let open: Vec<u64> = world
@@ -237,7 +237,7 @@ pub fn close_sender(world: &mut World, id: u64) {
     }
     let stream = stream.clone();
     if stream.receiver_open {
-        // What was sent before arrives before.
+        // Messages that were sent earlier arrive first.
         let us = news_of_the_end(world, &stream).max((stream.last_arrival + 1).saturating_sub(world.now));
         world.after(us, Event::CloseReceiver(id));
     } else {
@@ -245,7 +245,7 @@ pub fn close_sender(world: &mut World, id: u64) {
     }
 }
 
-/// What was received is flushed as the receiver ends, and replayed; nobody is told of that.
+/// What was received is flushed as the receiver ends, and replayed; no feedback is sent.
 pub fn close_receiver(world: &mut World, id: u64) {
     let standby = world.streams.get(&id).map(|stream| &world.nodes[stream.to]);
     if standby.is_some_and(|node| node.delays.receiver && node.pg.proc == Proc::Standby) {
@@ -287,7 +287,7 @@ fn news_of_the_end(world: &mut World, stream: &Stream) -> u64 {
     }
 }
 
-/// The standby's configuration names another upstream: the receiver ends and begins anew.
+/// The standby's configuration names another upstream: the WAL receiver restarts.
 pub fn repoint(world: &mut World, n: usize, upstream: Option<(usize, bool)>) {
     let pg = &mut world.nodes[n].pg;
     if pg.upstream == upstream {

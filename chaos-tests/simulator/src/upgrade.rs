@@ -1,7 +1,7 @@
 //! Major upgrades: the data of the target instances, the cutover, and an operator who takes every step that is offered.
 //!
 //! Which step is accepted, what a node does with its target instance and when it exchanges its data is decided by the product. A target
-//! instance is modelled as its log alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
+//! instance is modelled as its WAL alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
 
 use super::events::{Event, Message};
 use super::faults::{Fault, FaultTarget};
@@ -29,7 +29,7 @@ pub struct Target {
     slots_on: Option<u32>,
 }
 
-/// A moment in an upgrade.
+/// A step of an upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Made,
@@ -41,7 +41,7 @@ pub enum Step {
     Exchanged,
 }
 
-/// What happens at such a moment, given the node that has come to it and a time in milliseconds.
+/// The fault at such a step, given the node that has reached it and a time in milliseconds.
 pub type Harm = fn(FaultTarget, u64) -> Fault;
 
 const STEPS: [Step; 7] = [
@@ -291,7 +291,7 @@ fn source(world: &World, n: usize, from: usize, copy: Incarnation) -> Option<Pg>
         .map(|target| target.pg.clone())
 }
 
-/// Copies the log of the primary's target instance; returns whether that was reachable.
+/// Copies the WAL of the primary's target instance; returns whether that was reachable.
 fn follow(world: &mut World, n: usize, upgrade: &Upgrade, primary: &TargetPrimary) -> bool {
     let from = place(&world.nodes[n].state, &primary.member);
     let has_tables = !upgrade.is_in_place()
@@ -350,7 +350,7 @@ fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
     missing == 0
 }
 
-/// The primary stops, and has the cluster agree that its target instance goes on.
+/// The primary stops, and has the cluster agree that its target instance takes over.
 pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChange, stage: u8) {
     const COMPLETE: u8 = 100;
     let node = &world.nodes[n];
@@ -420,7 +420,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
     );
 }
 
-/// The two data directories change places; the node learns of it a moment later.
+/// The two data directories are exchanged; the node learns of it a moment later.
 pub fn exchange(world: &mut World, n: usize, id: u64, generation: Revision, stage: u8) {
     let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
     let next = match (stage, &mut node.target) {

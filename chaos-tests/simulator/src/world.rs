@@ -1,6 +1,6 @@
-//! The world of one run: everything there is, and the loop that lets one event happen after the other.
+//! The state of one run, and its event loop.
 //!
-//! What an event does is a function of the module that owns its subject (`events` has the table).
+//! Each event is handled by the module that owns its subject (`events` has the dispatch table).
 
 use super::clients::Client;
 use super::events::{self, Event, Message};
@@ -36,7 +36,7 @@ impl Ord for Due {
     }
 }
 
-/// Everything.
+/// The complete simulated state.
 pub struct World {
     /// Microseconds since the run began.
     pub now: u64,
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// A number that was never given out before.
+    /// A new unique number.
     pub fn fresh(&mut self) -> u64 {
         self.serial += 1;
         self.serial
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    /// Lets things happen until `end` or until `done`; false when a promise broke.
+    /// Processes events until `end` or until `done`; false if a guarantee was violated.
     pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         while self.oracle.broken.is_none() {
             let Some(Reverse(Due(at, _, event))) = self.queue.pop() else {
@@ -175,7 +175,7 @@ impl World {
         self.nodes[n].daemon.as_deref_mut()
     }
 
-    /// The node loop of `n` looks again at once.
+    /// Wakes the node loop of `n`.
     pub fn wake(&mut self, n: usize) {
         let Some(daemon) = self.daemon(n) else { return };
         if !std::mem::replace(&mut daemon.pass_due, true) {
@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    /// The newest agreed state that anybody applied.
+    /// The newest agreed state that any node has applied.
     pub fn agreed(&self) -> &Arc<State> {
         let newest = self
             .nodes

@@ -15,8 +15,7 @@ type Object = Map<String, Value>;
 
 /// The configuration after a change; `None` if nothing differs. `whole` replaces it instead of merging.
 ///
-/// # Errors
-/// A text is no JSON object, or contains stars for an unknown secret.
+/// # Errors A text is not a JSON object, or contains asterisks for an unknown secret.
 pub fn amended(current: &str, change: &str, whole: bool) -> Result<Option<String>, Invalid> {
     let mut config = object(current)?;
     let mut change = Value::Object(object(change)?);
@@ -97,7 +96,7 @@ pub struct NewParameters {
     /// Parameters that PostgreSQL itself has to check.
     pub fresh: BTreeMap<String, String>,
     /// A sentence for each parameter that is kept but has no effect, because the operator cannot choose its value. Such
-    /// parameters are no error: people send back whole configurations that contain them.
+    /// parameters are not an error: clients send back whole configurations that contain them.
     pub idle: Vec<String>,
 }
 

@@ -326,7 +326,7 @@ fn location(
     options
 }
 
-/// A missing program would not only stop the archive: PostgreSQL exits when it cannot find its `restore_command`.
+/// A missing binary would not only stop the archive: PostgreSQL exits when it cannot find its `restore_command`.
 fn binary(reader: &mut Reader) -> PathBuf {
     let name = reader.text("backup.binary").unwrap_or_default();
     let path = std::env::var_os("PATH").unwrap_or_default();

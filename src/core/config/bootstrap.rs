@@ -6,8 +6,8 @@ use super::settings;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// Parameters that must agree on all nodes and must not shrink unless the operator asks for it: a server that accepted 500
-/// connections yesterday accepts them tomorrow. Their values are read from the existing server.
+/// Parameters that must agree on all nodes and must not decrease unless the operator requests it, such as `max_connections`.
+/// Their values are read from the existing server.
 pub fn inherited_parameters() -> impl Iterator<Item = &'static str> {
     gucs::CONTROLLED
         .iter()
@@ -62,7 +62,7 @@ fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String
     let mut root: Value =
         serde_json::from_str(kept).map_err(|error| Invalid(format!("invalid JSON: {error}")))?;
     let keys = root.as_object_mut().ok_or(Invalid::new("not a JSON object"))?;
-    // `patronictl pause` is run before Patroni is stopped, and nobody would end the pause here.
+    // `patronictl pause` is run before Patroni is stopped, and nothing would end that pause after the migration.
     keys.remove("pause");
     if let Some(ttl) = our_ttl(dcs) {
         keys.insert("ttl".to_owned(), ttl);

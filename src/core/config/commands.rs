@@ -25,7 +25,7 @@ pub(super) fn is_allowed_parameter(name: &str) -> bool {
     is_listed(include_str!("dynamic_parameters.txt"), name)
 }
 
-/// Whether a file of parameter names has this one.
+/// Whether a file of parameter names lists this one.
 pub(super) fn is_listed(list: &str, name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let mut allowed = list
@@ -59,7 +59,7 @@ pub fn without_commands(settings: &mut Settings) {
     postgresql.shared = Shared::default();
     if let Some(standby) = &mut settings.standby_cluster {
         keep(&mut standby.recovery);
-        // The name of a method that is described nowhere is run as a command.
+        // The name of a method without a section is run as a command.
         standby.replica_methods.clear();
     }
     settings.slots.retain(|_, slot| is_allowed_slot(slot));

@@ -23,10 +23,10 @@ pub struct Effective {
     pub recovery: BTreeMap<String, String>,
     /// Rejoin with pg_rewind where possible.
     pub use_pg_rewind: bool,
-    /// After a failed rewind: `Some(false)` keeps the data and the node stays out, otherwise a new copy replaces the data.
+    /// After a failed rewind: `Some(false)` keeps the data and the node does not rejoin, otherwise it is reinitialized.
     pub remove_on_rewind_failure: Option<bool>,
-    /// If the timeline has diverged: `Some(true)` makes a new copy without trying to rewind, `Some(false)` never replaces the
-    /// data by a copy; `None` rewinds if possible, else makes a new copy.
+    /// If the timeline has diverged: `Some(true)` reinitializes without trying to rewind, `Some(false)` never reinitializes;
+    /// `None` rewinds if possible, else reinitializes.
     pub remove_on_diverged_timelines: Option<bool>,
     /// Timeout of a start or stop, seconds.
     pub pg_ctl_timeout_s: u64,
@@ -193,7 +193,7 @@ pub fn overridden_settings(
     found.into_iter()
 }
 
-/// Has the primary keep the catalog rows that a standby's copies of its logical replication slots need.
+/// Makes the primary retain the catalog rows that a standby's copies of its logical replication slots need.
 fn keep_catalog_rows(parameters: &mut BTreeMap<String, String>) {
     parameters.insert("hot_standby_feedback".to_owned(), "on".to_owned());
 }

@@ -7,10 +7,10 @@ use crate::cluster::SlotPattern;
 
 const PATH: &str = "bootstrap.dcs.ignore_slots";
 const EXAMPLE: &str = "such as [{name: archive, type: physical}]";
-/// What describes a slot; a slot fits if it agrees with all that is given.
+/// The fields of a pattern; a slot matches if it agrees with all that are given.
 pub(super) const FIELDS: [&str; 4] = ["name", "type", "database", "plugin"];
 
-/// The slots that are described.
+/// The configured patterns.
 pub(super) fn ignored_slots(reader: &mut Reader) -> Vec<SlotPattern> {
     let Some(node) = reader.node(PATH) else {
         return Vec::new();

@@ -1,7 +1,7 @@
 //! Converts a node file of Patroni into one for Matriarch, and reports what changes.
 //!
-//! The text is kept as it was written, comments included (only line ends of Windows become those of Linux): keys without effect do no harm, and keeping them makes the way back
-//! shorter. Only the missing section `raft:` is added and, if requested, the `ttl` changed.
+//! The text is kept as it was written, comments included (only CRLF becomes LF): keys without effect do no harm, and keeping them simplifies a rollback. Only the missing
+//! section `raft:` is added and, if requested, the `ttl` changed.
 
 use super::keys::{self, PEER_PORT, Support};
 use super::problem::Problem;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
-/// Some editors write it at the beginning of a file, where the report may have to stand.
+/// Some editors write it at the beginning of a file, where the report may be inserted.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Choices made by the operator.
@@ -155,7 +155,7 @@ fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationO
     changed
 }
 
-/// What stands before and after the key `ttl:` of a line, which may have others that end alike, such as `maximum_ttl`.
+/// The text before and after the key `ttl:` in a line, which may have other keys with that suffix, such as `maximum_ttl`.
 fn around_ttl(line: &str) -> Option<(&str, &str)> {
     let is_key = |before: &str| !before.ends_with(|c: char| c.is_alphanumeric() || c == '_');
     let found = line.match_indices("ttl:").map(|(at, key)| (at, at + key.len()));

@@ -131,9 +131,9 @@ pub struct RestApi {
     pub authentication: Option<Credentials>,
     /// TLS, if `certfile` is set.
     pub tls: Option<TlsOptions>,
-    /// Headers added to every answer.
+    /// Headers added to every response.
     pub http_extra_headers: BTreeMap<String, String>,
-    /// Headers added to every answer over TLS.
+    /// Headers added to every response over TLS.
     pub https_extra_headers: BTreeMap<String, String>,
     /// Content of the `Server` header: `original`, `minimal` or `productonly`.
     pub server_tokens: String,
@@ -246,9 +246,9 @@ pub struct PostgresConfig {
     pub data_dir: PathBuf,
     /// The directory of the configuration files.
     pub config_dir: PathBuf,
-    /// The directory of the programs; `None`: searched for.
+    /// The directory of the binaries; `None`: searched for.
     pub bin_dir: Option<PathBuf>,
-    /// Programs with other names: standard name -> name here.
+    /// Binaries with other file names: standard name -> local name.
     pub bin_name: BTreeMap<String, String>,
     /// The password file written by Matriarch.
     pub pgpass: PathBuf,
@@ -399,7 +399,7 @@ pub struct Proxy {
     pub allow_replication: bool,
     /// The login with which the proxy queries servers; `None`: the superuser's.
     pub authentication: Option<Credentials>,
-    /// Passwords of users whose own log-in does not suffice to log them in at the next primary.
+    /// Passwords of users whose own login does not suffice to log them in at the next primary.
     pub auth_file: Option<PathBuf>,
     /// The certificate presented to clients; `None`: the local server's.
     pub certfile: Option<PathBuf>,

@@ -297,7 +297,7 @@ fn tags(reader: &mut Reader) -> Tags {
     }
 }
 
-/// The priority in force: zero excludes a member, and only the flag decides that where both are there.
+/// The effective priority: zero excludes a member; if both are set, only the flag decides that.
 fn rank(is_excluded: bool, priority: Option<i64>) -> i64 {
     if is_excluded {
         0

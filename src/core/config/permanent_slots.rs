@@ -66,7 +66,7 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
         }
     }
     match (given("type"), given("database"), given("plugin")) {
-        // Patroni takes anything that is no description for a physical slot.
+        // Patroni treats any value that is not a description as a physical slot.
         (None | Some("physical"), None, None) => Ok(Some(PermanentSlot::Physical)),
         (None | Some("logical"), Some(database), Some(plugin)) => Ok(Some(PermanentSlot::Logical {
             database: database.to_owned(),

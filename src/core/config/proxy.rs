@@ -73,7 +73,8 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
     })
 }
 
-/// What the section relies on that version 0.9.0 had. Ignoring it would change who is admitted, or exhaust the server's connections.
+/// The features of version 0.9.0 that the section relies on and that were removed. Ignoring them would change who is admitted, or
+/// exhaust the server's connections.
 pub(crate) fn removed_features(reader: &mut Reader, holds_data: bool) -> Vec<Problem> {
     const POOLING: &str =
         "run PgBouncer in front of the proxy, as `matriarch init --pgbouncer` sets it up (docs/pooling.md)";
@@ -116,7 +117,7 @@ fn move_sessions(reader: &mut Reader) -> MoveSessions {
     MoveSessions::Switchover
 }
 
-/// Load balancers must be listed, because whoever sends the PROXY protocol can claim any client address.
+/// Load balancers must be listed, because any peer that sends the PROXY protocol can claim any client address.
 fn balancers(reader: &mut Reader) -> Vec<IpNet> {
     const KEY: &str = "proxy.proxy_protocol";
     let words = reader.words(KEY);

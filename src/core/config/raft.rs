@@ -78,7 +78,7 @@ fn own_address(reader: &mut Reader) -> String {
         reader.problem("raft.self_addr", message);
         return String::new();
     }
-    // As in Patroni, a node without `self_addr` takes part without a vote.
+    // As in Patroni, a node without `self_addr` is a non-voting member.
     if !reader.has("raft.self_addr") {
         if reader.has("raft.bind_addr") {
             let message = "requires self_addr; without it, this node does not listen for peer connections";
@@ -91,7 +91,7 @@ fn own_address(reader: &mut Reader) -> String {
     address.map_or_else(String::new, |(host, port)| units::join(&host, port))
 }
 
-/// The partners without duplicates and without this node, which people list too.
+/// The partners without duplicates and without this node, which may be listed too.
 fn partners(reader: &mut Reader, self_addr: &str) -> Vec<String> {
     const KEY: &str = "raft.partner_addrs";
     let mut found: Vec<String> = Vec::new();

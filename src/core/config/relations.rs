@@ -8,7 +8,7 @@ use super::units;
 use crate::cluster::{Settings, SyncMode};
 use crate::decide::lease;
 
-/// Time from the end of a lost primary's lease until its successor accepts writes, as told to operators.
+/// Time from the end of a lost primary's lease until its successor accepts writes, as shown to operators.
 const PROMOTION_MS: u64 = 300;
 
 /// The lease must be longer than this: it has to cover the election of a new Raft leader, a report and an orderly stop.

@@ -1,4 +1,4 @@
-//! A text that must not appear in a log: its `Debug` prints stars.
+//! A text that must not appear in a log: its `Debug` prints asterisks.
 
 use std::fmt;
 

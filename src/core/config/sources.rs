@@ -109,8 +109,8 @@ fn with_variables(mut written: Document, env: &BTreeMap<String, String>) -> Docu
     written
 }
 
-/// Parses a file. An unknown section at its root from which other sections take values (`<<: *name`) has served its purpose then.
-/// As in Patroni, the node's name may stand in the section `postgresql`.
+/// Parses a file. An unknown section at its root from which other sections take values (`<<: *name`) is then removed. As in
+/// Patroni, the node's name may be set in the section `postgresql`.
 fn document(place: &Place, text: &str) -> Result<Document, Problem> {
     let mut document = yaml::parse(&place.source, text)?;
     let Document { root, shared, .. } = &mut document;

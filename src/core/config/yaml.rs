@@ -245,7 +245,7 @@ fn merge(entries: &mut Vec<(String, Node)>, source: Node) -> bool {
     }
 }
 
-/// The names at the root whose sections reach over one of these lines.
+/// The names at the root whose sections span one of these lines.
 fn shared_sections(root: &Node, lines: &[usize]) -> Vec<String> {
     let entries = root.entries();
     let begins = |index: usize| entries.get(index).and_then(|(_, node)| node.place.line);

@@ -1,12 +1,12 @@
-//! Says in plain words why a text is not YAML, for the mistakes that node files have most often.
+//! Explains the most common YAML syntax errors in node files.
 
 use serde_saphyr::granit_parser::{ErrorKind, ScanError};
 
-/// What is wrong with a template that nobody has filled in.
+/// The message for a template that was not rendered.
 pub(super) const TEMPLATE: &str =
     "is an unrendered template: it contains {{ }} or {% %}. Hint: use the rendered file";
 
-/// The line of the mistake, and what is wrong there.
+/// The line of the error, and its description.
 pub(super) fn explained(text: &str, error: &ScanError) -> (usize, String) {
     let at = error.marker().line();
     if is_template(text, at) {
@@ -39,7 +39,7 @@ pub(super) fn explained(text: &str, error: &ScanError) -> (usize, String) {
     (line, format!("is not valid YAML: {why}"))
 }
 
-/// Whether a line has the marks of a template of Jinja, as Ansible uses them.
+/// Whether a line contains Jinja template syntax, as used by Ansible.
 pub(super) fn is_template(text: &str, line: usize) -> bool {
     let written = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
     written.contains("{{") || written.contains("{%")

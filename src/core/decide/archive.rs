@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between two searches for higher timelines, ms; after `restore_command` has timed out, the longer one.
 const SURVEY_MS: (u64, u64) = (10_000, 60_000);
-/// Most timelines that one search asks for.
+/// Maximum number of timelines that one search looks up.
 const SURVEY_TIMELINES: u32 = 256;
 /// Shortest and longest pause before a file that could not be archived is tried again, ms.
 const RETRY_MS: (u64, u64) = (2_000, 60_000);
@@ -180,14 +180,14 @@ enum Obstacle {
     Unverified,
 }
 
-/// How far an inherited file has come.
+/// The archiving progress of an inherited file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Status {
     /// It is in the archive, or a later backup has made it unnecessary.
     Settled,
-    /// It waits for the archiver, which has refused it so many times before.
+    /// It waits for the archiver, which has refused it this many times before.
     Queued(u32),
-    /// The archiver has refused it so many `times`, last when it had `archived` so many other files.
+    /// The archiver has rejected it `times` times, last when it had archived `archived` other files.
     Refused { times: u32, archived: u64 },
     /// It is tried again at `retry_at`.
     Blocked {
@@ -197,7 +197,7 @@ enum Status {
     },
 }
 
-/// What a primary has found out on its timeline.
+/// The archiving state of a primary on its timeline.
 #[derive(Debug, Default)]
 struct Backlog {
     timeline: Timeline,
@@ -239,7 +239,7 @@ impl ArchiveKeeper {
         }
     }
 
-    /// Takes in the members' reports about the database cluster `system_id`.
+    /// Processes the members' reports about the database cluster `system_id`.
     pub fn hear(&mut self, system_id: u64, reports: impl Iterator<Item = ArchiveReport>) {
         if self.known.system_id != system_id {
             *self = Self::default();
@@ -441,7 +441,7 @@ impl Backlog {
     }
 
     /// Handles the file on which the archiver has failed since the last round. Many commands refuse a file that the archive has
-    /// already, and PostgreSQL then retries it for ever and archives nothing else.
+    /// already, and PostgreSQL then retries it indefinitely and archives nothing else.
     async fn unblock<S: Store>(
         &mut self,
         store: &mut S,
@@ -627,7 +627,7 @@ pub(super) fn highest_timeline(view: &View<'_>) -> Timeline {
     ours.map(|report| report.highest).max().unwrap_or_default()
 }
 
-/// The rule: a primary whose timeline number another server has used in the archive hands over, which begins a fresh timeline.
+/// The rule: a primary whose timeline number another server has used in the archive switches over, which starts a new timeline.
 pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
     let (state, report) = (view.state, &view.holding()?.report);
     let timeline = report

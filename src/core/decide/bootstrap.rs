@@ -4,7 +4,7 @@
 //!  a primary runs on some member -------------> it is adopted, with a majority
 //!  every member has reported -----------------> the furthest data, else an empty directory
 //!  a member that may hold data is missing ----> wait, or an operator continues without it
-//!  a member would restore a backup -----------> it does; if others hold data, only on an operator's word
+//!  a member would restore a backup -----------> it does; if others hold data, only with an operator's consent
 //! ```
 //!
 //! Invariant: neither an empty directory nor stopped data is chosen while a member named in the configuration files
@@ -53,7 +53,7 @@ pub(super) fn bootstrap(view: &View<'_>) -> Option<Verdict> {
     choose(view, &[])
 }
 
-/// Bootstraps on an operator's word that the members in `without` (names or addresses) hold nothing that is needed.
+/// Bootstraps on an operator's confirmation that the members in `without` (names or addresses) hold nothing that is needed.
 pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
     if let Some(id) = view.state.system_id {
         return Verdict::Wait(format!(
@@ -70,7 +70,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         ));
     }
     let is_missing = |given: &String| missing.iter().any(|one| one.matches_name(given));
-    // What a member has is replaced by what another one restores.
+    // A member's existing data is replaced by the backup that another member restores.
     let is_replaced = |given: &String| {
         let mut named = candidates.iter().filter(|one| one.is_called(view, given));
         restores && named.any(|one| !one.offer.restores)

@@ -111,7 +111,7 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
     )
 }
 
-/// Orders members whose logs are equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.
+/// Orders members whose WAL is equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.
 pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, bool, Reverse<i64>) {
     let lacking = view
         .fresh(name)

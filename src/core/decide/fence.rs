@@ -1,17 +1,17 @@
-//! Failover by proof instead of by time: fence an epoch, learn where the logs end, elect the furthest.
+//! Failover by proof instead of by time: fence an epoch, learn where each member's WAL ends, elect the furthest.
 //!
 //! Used only where commits wait for standbys. The proof, for the agreed quorums (`cluster/sync.rs`):
 //!
 //! 1. A commit acknowledged in an epoch below `e'` was flushed by the primary and by `count` members of one agreed
 //!    quorum: `synchronous_standby_names` on the primary always matches a quorum in the list.
 //! 2. A copy that promised `e'` never again acknowledges anything of an older epoch: the promise is on disk before
-//!    its stream is ended, the stream is seen to be gone before the end of the log is read, and after a crash the
+//!    its stream is ended, the stream is seen to be gone before the end of the WAL is read, and after a crash the
 //!    copy follows nothing older. A primary promises only when no process of its epoch is left.
 //! 3. The copies that promised share a copy with every set that could have acknowledged. So no further commit of an
 //!    older epoch is acknowledged, and every acknowledged one is on a copy that reported.
-//! 4. Logs are prefixes of one another up to forks that this cluster agreed on. So the furthest log (by timeline,
+//! 4. The WALs are prefixes of one another up to forks that this cluster agreed on. So the furthest WAL (by timeline,
 //!    then by the end of the last whole record) contains every acknowledged commit. It is elected, and the election
-//!    names its copy. A shorter log is enough if the copies no longer than it already share a copy with every such
+//!    names its copy. A shorter WAL is enough if the copies no longer than it already share a copy with every such
 //!    set: the rest was acknowledged to no client.
 //! 5. The new primary accepts clients only after a record of its own was flushed by the new quorum. Until that is
 //!    proved the old quorums stay in the list, and a further election must meet them as well.
@@ -45,7 +45,7 @@ const PREFERRED_SITE_WAIT_MS: u64 = 2_000;
 const REDO_WAIT_FACTOR: u64 = 4;
 const REDO_WAIT_MAX_MS: u64 = 5_000;
 
-/// A copy of the data that promised, and where its log ends.
+/// A copy of the data that promised, and where its WAL ends.
 struct PromisedCopy<'a> {
     member: &'a Member,
     heard: &'a ReceivedReport,
@@ -257,7 +257,7 @@ fn running_copy(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>) -
     heard.is_some_and(|heard| can_write(heard) && (is_standby(heard) || is_readable(heard)))
 }
 
-/// Its server is down, and the end of its log can be read from disk.
+/// Its server is down, and the end of its WAL can be read from disk.
 fn is_readable(heard: &ReceivedReport) -> bool {
     let down = |state| matches!(state, PostgresState::Stopped | PostgresState::Crashed);
     let postgres = heard.report.postgres.as_ref();
@@ -428,9 +428,9 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     )
 }
 
-/// Whether the copies whose logs are no longer than this one share a copy with every set that could have
-/// acknowledged. Then this log contains every acknowledged commit. It must also reach what an election before it required:
-/// the copy that was elected then may have lost WAL since. And no quorum vouches for the inherited WAL.
+/// Whether the copies whose WAL is no longer than this one's share a copy with every set that could have acknowledged. Then its
+/// WAL contains every acknowledged commit. It must also reach what an election before it required: the copy that was elected then
+/// may have lost WAL since. And no quorum covers the inherited WAL.
 fn has_everything(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &PromisedCopy<'_>) -> bool {
     view.state.min_wal.max(view.state.inherited_wal) <= Some(candidate.end)
         && view.state.sync.met_by(|name, copy| {

@@ -8,7 +8,8 @@
 //!            '--> it is overruled: the rules for a silent primary, which need nothing from it
 //! ```
 //!
-//! **Safety.** Nothing here moves primacy. An overruled primary only gets no further lease, and may be fenced; neither is ever unsafe.
+//! **Safety.** Nothing here changes the primary. An overruled primary only gets no further lease, and may be fenced; neither is ever
+//! unsafe.
 
 use super::candidate::{candidates, rank};
 use super::fence;
@@ -119,7 +120,7 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
     test == Test::ClientLink && !(is_overdue && view.state.sync.is_on())
 }
 
-/// The member to which the primary gives way for having failed `test`, or why there is none.
+/// The member that replaces the primary after it has failed `test`, or why there is none.
 fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
     let state = view.state;
     if view.settings.primary_hang_timeout_ms == 0 {

@@ -6,8 +6,8 @@
 
 use crate::cluster::Moment;
 
-/// Delay to expect without real-time priority on a machine whose processors are saturated, ms.
-/// Such a member reports exactly this value unless it has measured more.
+/// Delay to expect without real-time priority on a machine whose CPUs are saturated, ms. Such a member reports exactly this value
+/// unless it has measured more.
 pub const ORDINARY_DELAY_MS: u64 = 500;
 
 /// Largest assumed difference in the rate of two clocks, percent (NTP slews by 0.05 %).

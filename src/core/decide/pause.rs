@@ -1,8 +1,8 @@
 //! Maintenance mode (`pause`): no automatic action, and how it ends.
 //!
-//! Safety rests on `View::failover_at`, which is never reached while the primary may have no deadline
-//! (`cluster/pause.rs`). The rule `paused` also prevents safe automatic actions, because an operator works on the
-//! servers. Operators' orders precede it in the table, and an epoch whose fence is committed is always completed.
+//! Safety rests on `View::failover_at`, which is never reached while the primary may have no deadline (`cluster/pause.rs`). The
+//! rule `paused` also prevents safe automatic actions, because an operator works on the servers. Operators' requests precede it
+//! in the table, and an epoch whose fence is committed is always completed.
 
 use super::fence;
 use super::rules::{Verdict, propose, stand};
@@ -30,8 +30,8 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
     propose(Act::Resumed { since }, why)
 }
 
-/// A primary without a deadline keeps serving whether or not it hears the leader. One that does not hear it would
-/// never learn the agreed state, such as the synchronous set.
+/// A primary without a deadline keeps serving whether or not it reaches the leader. One that does not would never learn the
+/// agreed state, such as the synchronous set.
 pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
     let ending = matches!(view.state.pause, Pause::Ending { .. });
     let heard = view

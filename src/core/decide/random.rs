@@ -141,7 +141,7 @@ const BEGINNINGS: &[&str] = &[
     "empty: a b c d\ncluster: ttl=2000 waits=2000\nprimacy: a epoch=1 bootstrap",
 ];
 
-/// Completed promotions, so that the following statements are judged on their timeline.
+/// Completed promotions, so that the following statements are evaluated on their timeline.
 const HISTORIES: &[&str] = &[
     "",
     "",

@@ -1,38 +1,38 @@
 //! How a data directory that is behind or has diverged becomes a standby of the current primary.
 //!
-//! Two servers promoted from the same ancestor can choose the same timeline number, and pg_rewind then finds nothing
-//! to do although the data differs. So the number alone proves nothing: a log may continue only on a timeline of the
-//! agreed history and not beyond the agreed fork. Everything else is rewound or cloned.
+//! Two servers promoted from the same ancestor can choose the same timeline number, and pg_rewind then finds nothing to do
+//! although the data differs. So the number alone proves nothing: WAL may continue only on a timeline of the agreed history and
+//! not beyond the agreed fork. Everything else is rewound or cloned.
 
 use crate::cluster::{Lsn, MemberName, State, Timeline, WalEnd};
 
 /// What must happen before the data may follow the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejoin {
-    /// Nothing: its log is a prefix of the cluster's.
+    /// Nothing: its WAL is a prefix of the cluster's.
     Follow,
     /// pg_rewind: it holds records beyond the fork.
     Rewind(String),
-    /// A new base backup: its log is not part of the cluster's history.
+    /// A new base backup: its WAL is not part of the cluster's history.
     Clone(String),
-    /// Wait: its log is longer than the primary's on the same timeline, so it may be the better copy.
+    /// Wait: its WAL is longer than the primary's on the same timeline, so it may be the better copy.
     Ahead(String),
-    /// Wait: it depends on where the primary's log ends, and the newest report of that is too old.
+    /// Wait: it depends on where the primary's WAL ends, and the newest report of that is too old.
     Unsure,
     /// Wait: the current primary has not reached its timeline yet.
     Wait,
 }
 
-/// What a node knows of its own log.
+/// What a node knows of its own WAL.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnWal<'a> {
     /// This node.
     pub me: &'a MemberName,
-    /// End of the log.
+    /// End of the WAL.
     pub end: WalEnd,
     /// Where its timeline forked, from its own history file.
     pub fork: Option<crate::cluster::Fork>,
-    /// Last reported end of the primary's log, and whether that report is newer than `end`.
+    /// Last reported end of the primary's WAL, and whether that report is newer than `end`.
     pub primary: Option<(Lsn, bool)>,
     /// The newest timeline that this data directory reached as an agreed primary or as a standby of one.
     pub reached: Option<Timeline>,
@@ -76,7 +76,7 @@ fn ahead_or_follow(past: &OwnWal<'_>) -> Rejoin {
     }
 }
 
-/// Why a log on an agreed timeline number is still foreign: the timeline forked elsewhere, or this copy cannot have
+/// Why WAL on an agreed timeline number is still foreign: the timeline forked at another position, or this copy cannot have
 /// reached it by following.
 pub(super) fn foreign_reason(state: &State, past: &OwnWal<'_>) -> Option<String> {
     let timeline = past.end.timeline;

@@ -89,8 +89,8 @@ impl RemoteServer {
         system_id.is_none_or(|id| id == self.system_id)
     }
 
-    /// Whether this primary's cluster vouches that the WAL of `timeline` beyond its own history was never acknowledged. `fork`: where
-    /// the local timeline of that number began.
+    /// Whether this primary's cluster guarantees that the WAL of `timeline` beyond its own history was never acknowledged. `fork`:
+    /// where the local timeline of that number began.
     pub fn never_acknowledged(&self, timeline: Timeline, fork: Option<Fork>) -> bool {
         let is_ancestor = self.history.iter().any(|(ancestor, _)| *ancestor == timeline);
         let is_same = self.forks().find(|fork| fork.timeline == timeline) == fork;

@@ -17,7 +17,7 @@ use crate::cluster::{
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
 const FINAL_POSITION_WAIT_MS: u64 = 200;
-/// A holder that has not begun its epoch for this long may not hear this leader.
+/// A holder that has not begun its epoch for this long may not be receiving this leader's responses.
 pub(super) const PROMOTION_WAIT_MS: u64 = 8_000;
 
 /// The result of a rule.
@@ -417,7 +417,7 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
 }
 
 /// Timelines that a standby cluster leaves out at its promotion: the other cluster may have begun some that never arrived here, and
-/// the same number must not stand for two logs.
+/// the same number must not stand for two different timelines.
 pub(crate) const FOREIGN_TIMELINES: u32 = 16;
 
 /// The next timeline that was never reserved, nor found in the WAL archive.
@@ -491,8 +491,8 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
     promote(view, &candidate, reason)
 }
 
-/// A cluster that has kept a `ttl` of Patroni's is not built for primaries that move: its clients may take many seconds to find another
-/// one. So it keeps Patroni's habit, too, and a crashed server starts again where it was, unless that costs a tenth of the `ttl` more.
+/// A cluster that has kept a `ttl` in Patroni's range is not designed for frequent failovers: its clients may take many seconds to find
+/// a new primary. So, as in Patroni, a crashed server is restarted in place, unless that takes more than a tenth of the `ttl` longer.
 fn stays_after_crash(view: &View<'_>, holder: &ReceivedReport, candidate: &Candidate) -> bool {
     let has_crashed = holder
         .report
@@ -530,7 +530,7 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
             "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
-    // What no standby has was acknowledged to no client, so the rule `fence` may elect one that is ready sooner.
+    // WAL that no standby has was never acknowledged, so the rule `fence` may elect one that is ready sooner.
     if fence::is_sooner(view) {
         return None;
     }
@@ -576,7 +576,7 @@ fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&Member
         })
 }
 
-/// Requires the holder's report that its epoch has ended; its log may be longer than any standby's.
+/// Requires the holder's report that its epoch has ended; its WAL may be longer than any standby's.
 fn best_standby(view: &View<'_>) -> Option<Verdict> {
     // Where commits wait for standbys none may be lost; the rule `fence` decides.
     (!view.state.sync.is_on()).then_some(())?;
@@ -631,8 +631,8 @@ pub(super) fn healthy_epoch(view: &View<'_>) -> Option<Epoch> {
     (view.state.is_confirmed() && view.leads(&heard.report, epoch)).then_some(epoch)
 }
 
-/// A holder that asks for a lease and never receives the answer would ask for ever: only a running primary is fenced
-/// when its lease ends. A promotion on a busy machine takes time, hence the delay.
+/// A holder that asks for a lease and never receives the answer would ask indefinitely: only a running primary is fenced when its
+/// lease ends. A promotion on a busy machine takes time, hence the delay.
 fn rising(view: &View<'_>) -> Option<Verdict> {
     let heard = view.holding()?;
     let (name, epoch) = view.state.primacy.held()?;
@@ -661,8 +661,8 @@ fn healthy(view: &View<'_>) -> Option<Verdict> {
     })
 }
 
-/// No timeout ends this wait, and another voter may hear the primary: if it lasts, that one gets to lead. Operators'
-/// orders that wait for a lease (`View::leases_expire_at`) come first, because a change of leader restarts that wait.
+/// No timeout ends this wait, and another voter may reach the primary: if the wait lasts, leadership is transferred. Operators'
+/// requests that wait for a lease (`View::leases_expire_at`) come first, because a change of leader restarts that wait.
 fn deadline_unknown(view: &View<'_>) -> Option<Verdict> {
     let (name, _) = view.state.primacy.held()?;
     let no_time_ends_it = view.ended().is_none() && view.state.pause.is_unbounded();
@@ -691,8 +691,8 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
     ))
 }
 
-/// A standby that has followed nobody since its own start may have been down for days. It is known how far the primary was if this
-/// leader gave it its last lease.
+/// A standby that has not streamed since its own start may have been down for days. The primary's position is known if this leader
+/// granted its last lease.
 fn await_former(view: &View<'_>) -> Option<Verdict> {
     (!view.state.sync.is_on()).then_some(())?;
     let (name, epoch) = view.state.primacy.held()?;
@@ -718,8 +718,8 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
     ))
 }
 
-/// A member that reports but never hears its leader would be elected again after every lease, and no other would be.
-/// Under another leader it is elected once more and may then learn of it.
+/// A member that reports but never receives the leader's responses would be elected again after every lease, and no other would
+/// be. Under another leader it is elected once more and may then learn of it.
 fn unaware(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let elected_here = !view.state.is_confirmed() && view.held_since > view.lead_since;

@@ -103,7 +103,7 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCas
             prop_assert!(named && consent || near(end.lsn.0));
             // No switchover begins before the promotion of its epoch is confirmed.
             let switches = named && !consent && scenario.state.is_confirmed();
-            // A primary that stays away for `primary_start_timeout` is lost, whatever it had stopped for.
+            // A primary that stays unreachable for `primary_start_timeout` is lost, whatever it had stopped for.
             let away_ms = scenario.now.0 - scenario.heard[holder].at.0;
             let switches = switches && away_ms < scenario.settings.primary_start_timeout_s * 1_000;
             prop_assert!(!switches || end.lsn <= last_lsn, "a switchover loses nothing");
@@ -206,7 +206,7 @@ proptest! {
     #[test]
     fn no_scenario_produces_an_invalid_proposal(script in any_script()) {
         let mut scenario = run_script(&script);
-        // An applied proposal must change something, or the leader would repeat it for ever.
+        // An applied proposal must change something, or the leader would repeat it indefinitely.
         for _ in 0..12 {
             let (rule, verdict) = plan(&scenario.view());
             let Verdict::Propose(act, _) = verdict else { return Ok(()) };

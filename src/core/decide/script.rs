@@ -352,8 +352,8 @@ impl Scenario {
         self.held_since = self.now;
     }
 
-    /// `switchover: failover from=a to=b begun=1/b loss in=1000`: without `begun` it is scheduled `in` milliseconds.
-    /// `switchover: none` calls it off.
+    /// `switchover: failover from=a to=b begun=1/b loss in=1000`: without `begun` it is scheduled `in` milliseconds. `switchover:
+    /// none` cancels it.
     fn switchover(&mut self, words: &[(String, String)]) {
         if words.iter().any(|(key, _)| key == "none") {
             self.state.switchover = None;

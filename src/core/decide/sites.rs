@@ -10,7 +10,7 @@ use crate::cluster::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What it counts against a Raft leader that it would be lost together with the primary, or with standbys, in milliseconds of distance.
+/// The cost of a Raft leader that would be lost together with the primary, or with standbys, in milliseconds of distance.
 const WITH_PRIMARY_MS: u64 = 10_000;
 const WITH_STANDBYS_MS: u64 = 75;
 /// The cost of a voter that cannot do a leader's work, which outweighs all others.
@@ -129,7 +129,7 @@ fn has_failed_disk(voter: &Report) -> bool {
 }
 
 /// The voter that takes the leadership from `leader`, if that cannot do a leader's work. `reports` are the recent ones. Every follower
-/// decides this for itself, because a leader with a lossy link could not hand over in time.
+/// decides this for itself, because a leader with a lossy link could not transfer leadership in time.
 pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters: &[u64]) -> Option<u64> {
     let of = |id: u64| reports.iter().copied().find(|report| report.info.raft_id == id);
     let holder = state.member(state.primacy.holder()?)?.info.raft_id;

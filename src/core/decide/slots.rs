@@ -2,9 +2,9 @@
 //! from it after its promotion.
 //!
 //! A slot retains WAL until its member has received it. The slot of a member that has been silent for `ttl` plus
-//! `member_slots_ttl` is dropped, or it would fill the disk. When the member returns, the slot is created again; if
-//! WAL that it needs is gone by then, its data is copied again. Silence counts only while this node hears the leader.
-//! Slots in use are never dropped, and none is dropped while the cluster is paused.
+//! `member_slots_ttl` is dropped, or it would fill the disk. When the member returns, the slot is created again; if WAL that it
+//! needs is gone by then, it is reinitialized. Silence counts only while this node reaches the leader. Slots in use are never
+//! dropped, and none is dropped while the cluster is paused.
 
 use crate::cluster::{Lsn, Member, MemberName, Moment, PostgresReport, Report, Settings, State, Timeline};
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ pub fn slots(
 ) -> Slots {
     let use_slots = settings.postgresql.use_slots;
     let has_slots = use_slots && (is_primary || state.member(me).is_some_and(is_promotable));
-    // Whoever streams from this standby needs a slot here in any case.
+    // Any member that streams from this standby needs a slot here in any case.
     let is_fed = |member: &Member| use_slots && member.info.tags.replicatefrom.as_ref() == Some(me);
     let others = state
         .members
@@ -151,10 +151,10 @@ mod tests {
         };
         const START: u64 = 10_000_000;
         assert_eq!(dropped(&[("b", 0), ("c", 0)], START, START), []);
-        // The new leader has not heard from c; the known time is kept.
+        // The new leader has no report from c; the known time is kept.
         assert_eq!(dropped(&[("b", 0)], START + 62_000, START + 62_000), []);
         assert_eq!(dropped(&[("b", 0)], START + 62_001, START + 62_001), [name("c")]);
-        // This node heard no leader for an hour, which says nothing about the members.
+        // This node reached no leader for an hour, which says nothing about the members.
         assert_eq!(dropped(&[("b", 0)], START + 62_001, START + 3_600_000), []);
         let back = START + 3_600_001;
         assert_eq!(dropped(&[("b", 0)], back, back), []);

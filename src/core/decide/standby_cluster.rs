@@ -19,7 +19,7 @@ use crate::cluster::{
     State,
 };
 
-/// The rule: what has to change for the cluster to follow another, or to follow it no longer.
+/// The rule that makes the cluster start or stop following another one.
 pub(super) fn standby(view: &View<'_>) -> Option<Verdict> {
     let (holder, _) = view.state.primacy.held()?;
     let (origin, _) = view.state.primacy.origin()?;
@@ -87,7 +87,7 @@ pub(super) fn record(view: &View<'_>) -> Option<Verdict> {
     )
 }
 
-/// Has this member lead the standby cluster.
+/// Makes this member the standby leader.
 pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Option<Verdict> {
     let is_demotion = view.state.system_id.is_some() && !view.state.primacy.is_standby();
     let stopped = view

@@ -2,16 +2,16 @@
 //!
 //! ```text
 //!  requested --(its time comes)--> under way: the primary writes a checkpoint while it serves, stops cleanly and
-//!    |                             reports where its log ends --+--> the candidate has all of it: promoted
+//!    |                             reports where its WAL ends --+--> the candidate has all of it: promoted
 //!    '--> cancelled: its time      |                            '--> it does not catch up: the same primary, a new epoch
 //!         has passed, no candidate '--> the primary never stops: cancelled, it keeps serving
 //! ```
 //!
-//! **Safety.** A switchover adds no new way for primacy to move. The epoch has ended because its holder reported so
-//! (design.md section 3, rule 3), which it does only when all its processes are gone; or its lease has expired; or
-//! its copies promised (`fence.rs`). A switchover only adds a preference among the members that may then be promoted:
+//! **Safety.** A switchover adds no new way to change the primary. The epoch has ended because its holder reported so (design.md
+//! section 3, rule 3), which it does only when all its processes are gone; or its lease has expired; or its copies promised
+//! (`fence.rs`). A switchover only adds a preference among the members that may then be promoted:
 //!
-//! 1. After the holder's report the candidate is promoted only if its log reaches the end that the holder read from
+//! 1. After the holder's report the candidate is promoted only if its WAL reaches the end that the holder read from
 //!    its own disk. Every acknowledged commit lies before that end, so nothing is lost in any mode. The candidate
 //!    need not be in the synchronous set: the quorums stay agreed until the new primary's proof (`sync.rs`).
 //! 2. A manual failover away from a silent primary waits for the same lease as every failover (`View::failover_at`). In
@@ -61,7 +61,7 @@ fn under_way<'a>(view: &'a View<'_>) -> Option<(&'a Switchover, &'a SwitchoverUn
     Some((asked, asked.of(epoch)?))
 }
 
-/// The holder ended its epoch and reported where its log ends.
+/// The holder ended its epoch and reported where its WAL ends.
 fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
     let (heard, end, why) = view.ended()?;
     view.state.is_confirmed().then_some(())?;

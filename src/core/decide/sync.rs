@@ -16,10 +16,10 @@
 //! 2 an older one, between 2 and 4 either. The tests check every prefix of every change against a brute-force model.
 //! No change follows a `Fence`, which ends the epoch that a proof must name.
 //!
-//! If somebody changed the primary's settings, it may have acknowledged commits alone. That is first recorded as a
-//! quorum of the primary only, which every election must meet. Then `synchronous_standby_names` is corrected, and the
-//! standbys count again after the proof (`unreplicated-commits`). The same happens if another server streams under a standby's name;
-//! that standby is left out for as long as the primary reports it.
+//! If the primary's settings were changed externally, it may have acknowledged commits alone. That is first recorded as a quorum of
+//! the primary only, which every election must meet. Then `synchronous_standby_names` is corrected, and the standbys count again
+//! after the proof (`unreplicated-commits`). The same happens if another server streams under a standby's name; that standby is left
+//! out for as long as the primary reports it.
 //!
 //! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. Without
 //! any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
@@ -43,7 +43,7 @@ const STRICT: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// Round trips until a standby streams over a new connection with TLS and a password, and until the primary has reported that.
 const CONNECT_TRIPS: u64 = 16;
-/// Round trips for which a stream may stand still because a packet was lost twice.
+/// Round trips for which a stream may stall because a packet was lost twice.
 const STALL_TRIPS: u64 = 6;
 
 /// The value of `synchronous_standby_names` for a quorum.
@@ -98,7 +98,7 @@ fn quoted(name: &MemberName) -> String {
     format!("\"{}\"", name.as_str().replace('"', "\"\""))
 }
 
-/// Records that the primary acknowledged commits alone after somebody changed its settings.
+/// Records that the primary acknowledged commits alone after its settings were changed externally.
 pub(super) fn alone(view: &View<'_>) -> Option<Verdict> {
     let (holder, _) = view.state.primacy.held()?;
     // Its last report stays true if it has been silent since.

@@ -30,7 +30,7 @@ fn exchanges_data(view: &View<'_>, heard: &ReceivedReport) -> bool {
     let found = heard.report.postgres.as_ref().map(|postgres| postgres.system_id);
     let is_other = match found {
         Some(Some(found)) => view.state.is_superseded(found),
-        // It has not looked yet.
+        // It has not inspected its data yet.
         Some(None) => view.state.upgrade().is_some(),
         None => false,
     };

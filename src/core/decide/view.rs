@@ -68,12 +68,12 @@ pub struct View<'a> {
     pub partners: &'a [String],
 }
 
-/// A holder of primacy whose reports do not reach the leader.
+/// A primary whose reports do not reach the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SilentHolder {
     /// Its name.
     pub holder: MemberName,
-    /// A voter hears the holder if its newest report of it is at most this old, milliseconds.
+    /// A voter reaches the holder if its newest report of it is at most this old, milliseconds.
     pub max_report_age_ms: u64,
     /// Half of the time has passed after which the holder stops PostgreSQL for lack of a renewed lease.
     pub is_overdue: bool,
@@ -148,13 +148,13 @@ impl View<'_> {
         self.settings.report_interval_ms + LATE_MS
     }
 
-    /// The holder, if this leader does not hear it while its lease may still be running; another voter may hear it.
+    /// The holder, if this leader receives no reports from it while its lease may still be valid; another voter may receive them.
     pub fn silent_holder(&self) -> Option<SilentHolder> {
         let (holder, _) = self.state.primacy.held()?;
         let (max_report_age_ms, begun) = (self.max_report_age_ms(), self.lead_since.max(self.held_since));
         let heard = self.heard.get(holder).map_or(begun, |heard| heard.at);
         let silent_ms = self.now.since(heard);
-        // A new leader needs the time of one report to hear from every member.
+        // A new leader needs the time of one report to receive one from every member.
         let late = silent_ms >= max_report_age_ms && self.now.since(begun) >= max_report_age_ms;
         let half_ms = self.state.ttl_ms.saturating_sub(lease::STOP_MARGIN_MS) / 2;
         (late && self.now < self.leases_expire_at()).then(|| SilentHolder {
@@ -171,7 +171,7 @@ impl View<'_> {
             .filter(|heard| self.now.since(heard.at) <= self.silence_ms())
     }
 
-    /// The holder's report that the current epoch has ended, with the end of its log and the reason.
+    /// The holder's report that the current epoch has ended, with the end of its WAL and the reason.
     pub fn ended(&self) -> Option<(&ReceivedReport, Option<WalEnd>, &str)> {
         let (name, held) = self.state.primacy.held()?;
         let heard = self.heard.get(name)?;
@@ -206,9 +206,8 @@ impl View<'_> {
         matches!(heard.report.epoch_claim, EpochClaim::Holding { epoch } if epoch == held).then_some(heard)
     }
 
-    /// When every lease of the holder's epoch has expired, so that primacy may move from a silent holder. A holder
-    /// that was never granted a lease gets the same time to ask for one. Never while the primary may have no deadline
-    /// (pause).
+    /// When every lease of the holder's epoch has expired, so that a silent holder may be replaced. A holder that was never
+    /// granted a lease gets the same time to ask for one. Never while the primary may have no deadline (pause).
     pub fn failover_at(&self) -> Moment {
         if self.state.pause.is_unbounded() {
             return Moment(u64::MAX);
@@ -216,7 +215,7 @@ impl View<'_> {
         self.leases_expire_at()
     }
 
-    /// The same without regard to a pause, for an operator's order that confirms the holder is gone.
+    /// The same without regard to a pause, for an operator's request that confirms the holder is gone.
     pub fn leases_expire_at(&self) -> Moment {
         lease::move_at(
             self.lead_since.max(self.held_since),

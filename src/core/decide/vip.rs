@@ -1,7 +1,7 @@
 //! Chooses the holder of the proxies' virtual IP address: the current holder as long as its proxy works, then the
 //! first able member.
 //!
-//! The address has a lease like primacy, but its holder is not replicated. A new leader waits until any earlier grant
+//! The address has a lease like the primary role, but its holder is not replicated. A new leader waits until any earlier grant
 //! has expired, unless the holder itself reports that it has the address. So at most one node has it, and a change of
 //! leader does not move it.
 

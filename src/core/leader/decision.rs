@@ -3,7 +3,7 @@
 use crate::cluster::{Act, RequestResult, ResultCode};
 use crate::procedure::Proposal;
 
-/// An order that was not refused.
+/// A request that was not refused.
 pub enum Decision {
     /// Answer without a change.
     Answer(RequestResult),

@@ -1,4 +1,4 @@
-//! Removes members and admits them again: checks of operators' orders.
+//! Removes members and admits them again: checks of operators' requests.
 //!
 //! ```text
 //! order -> Dismiss   agreed: the member joins no new quorum

@@ -1,10 +1,10 @@
-//! The decisions of the Raft leader about what its rules say: what to propose, whom to ask, and who should lead instead.
+//! The Raft leader's state machine: what to propose, which voters to query, and when to transfer leadership.
 //!
 //! ```text
-//!   MemberReports::judge --> Judgement + LeaderSeen --> Core::step --> Vec<Action>
+//!   MemberReports::judge --> Evaluation + LeaderObservation --> Core::step --> Vec<Action>
 //! ```
 //!
-//! No clock, no socket, no task. `leader/driver.rs` carries the actions out; the simulator does too.
+//! It uses no clock, socket or task. `leader/driver.rs` and the simulator carry out its actions.
 
 mod decision;
 mod log_throttle;
@@ -48,7 +48,7 @@ const NEW_LEADER_MS: u64 = 1_000;
 /// By how much another voter must be better placed to get the leadership, so that varying round trips do not move it back.
 const BETTER_BY_MS: u64 = 25;
 
-/// What the leader sees besides the members' reports.
+/// The leader's inputs besides the members' reports.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderObservation<'a> {
     /// This node.
@@ -112,14 +112,14 @@ pub enum Action {
 pub struct Core {
     /// Something may be wrong: the first unhealthy result only triggers a second evaluation.
     alert: bool,
-    /// When to evaluate again without news, ms.
+    /// When to evaluate again without a new report, ms.
     wait_ms: Option<u64>,
     /// Since when the primary's daemon refuses connections.
     refused_since: Option<Moment>,
     poked_at: Moment,
     /// Since when reports are missing that another voter may receive.
     stuck_since: Option<Moment>,
-    /// How many voters were given the lead for that reason.
+    /// How many voters were given the leadership for that reason.
     turn: usize,
     transferred_at: Moment,
     leads_since: Option<Moment>,
@@ -133,7 +133,7 @@ impl Core {
         self.alert
     }
 
-    /// Time until the next evaluation if nothing is heard, ms.
+    /// Time until the next evaluation if no report arrives, ms.
     pub fn wait_ms(&self, leads: bool) -> u64 {
         match leads {
             true => self.wait_ms.unwrap_or(TICK_MS),
@@ -264,7 +264,7 @@ impl Core {
         Some(Action::RequestReports)
     }
 
-    /// Looks for a voter that hears the silent primary, and gives it the lead.
+    /// Looks for a voter that reaches the silent primary, and transfers leadership to it.
     fn seek_hearer(
         &mut self,
         silent_holder: &SilentHolder,
@@ -339,9 +339,8 @@ fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64
         .collect()
 }
 
-/// How long a leader that is stuck waits before it transfers leadership, milliseconds. An operator's order that
-/// accepts data loss waits until every lease has expired, and each new leader starts that wait again, so there it
-/// takes longer.
+/// How long a leader that is stuck waits before it transfers leadership, milliseconds. An operator's request that accepts data
+/// loss waits until every lease has expired, and each new leader starts that wait again, so there it takes longer.
 fn patience_ms(state: &State) -> u64 {
     match &state.switchover {
         Some(_) => TRANSFER_EVERY_MS + lease::move_at(Moment(0), None, state.wait_ttl_ms).0,

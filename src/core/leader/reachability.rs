@@ -1,20 +1,19 @@
 //! A leader that does not receive the primary's reports asks the other voters, and transfers leadership to one that
 //! does.
 //!
-//! Two of three nodes may lose their connection while both reach the third, for example by a bad cable or a firewall
-//! rule. If these two are the leader and the primary, no lease is renewed, and primacy would move although the third
-//! node reaches both. Raft does not help, because its leader has a majority.
+//! Two of three nodes may lose their connection while both reach the third, for example by a bad cable or a firewall rule. If
+//! these two are the leader and the primary, no lease is renewed, and the primary would be replaced although the third node
+//! reaches both. Raft does not help, because its leader has a majority.
 //!
 //! ```text
 //! leader -- HeardOf(primary)? --> voters     every 100 ms, as soon as a report is late
 //!        <-- 120 ms old --
 //! ```
 //!
-//! A voter hears the primary if its newest report stays fresh for longer than one report does: then further reports
-//! arrived there, and none here. The last report of a dead primary grows old there too, and the first report of a
-//! restarted daemon also reaches the leader within that time. Leadership is transferred once half of the time has
-//! passed for which the primary still serves, not for a lost packet, because a new leader restarts every wait from
-//! its own election.
+//! A voter reaches the primary if its newest report stays fresh for longer than one report does: then further reports arrived
+//! there, and none here. The last report of a dead primary grows old there too, and the first report of a restarted daemon also
+//! reaches the leader within that time. Leadership is transferred once half of the time has passed for which the primary still
+//! serves, not for a lost packet, because a new leader restarts every wait from its own election.
 
 use crate::cluster::Moment;
 use crate::decide::view::SilentHolder;

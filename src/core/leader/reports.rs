@@ -19,7 +19,7 @@ const SAME_NAME_MS: u64 = 2_000;
 /// A healthy cluster is evaluated again before this time has passed, milliseconds: the pause of the leader's loop, and a margin
 /// for a late wake-up.
 const CALM_MS: u64 = 200;
-/// Time that members need to be heard again by a leader that stood still, ms.
+/// Time that members need to report again after the leader was stalled, ms.
 const HEARD_AGAIN_MS: u64 = 3_000;
 
 /// The members' reports and the leader's memory.
@@ -248,7 +248,7 @@ impl MemberReports {
         }
     }
 
-    /// Gives every member the time to be heard again before a lease counts as over, because this node stood still.
+    /// Gives every member time to report again before a lease counts as expired, because this node was stalled.
     pub fn stood_still(&self, state: &State, now: Moment) {
         let wait_ms = lease::move_at(Moment(0), None, state.wait_ttl_ms).0;
         if let Some((_, since)) = &mut self.lock().lead {
@@ -520,7 +520,7 @@ impl MemberReports {
         })
     }
 
-    /// Gives `look` the inputs of the rules; `None` if this node does not lead or knows a later state.
+    /// Calls `inspect` with the inputs of the rules; `None` if this node does not lead or knows a later state.
     pub fn look<T>(
         &self,
         agreed: &Agreed<'_>,

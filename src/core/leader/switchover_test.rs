@@ -1,4 +1,4 @@
-//! Every refusal of a switchover or failover, in Patroni's order and words, in healthy and damaged clusters.
+//! Every refusal of a switchover or failover, in Patroni's order and wording, in healthy and damaged clusters.
 
 use super::*;
 use crate::decide::script::Scenario;

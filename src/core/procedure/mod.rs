@@ -69,7 +69,7 @@ pub struct Proposal {
     pub rule: &'static str,
     /// The change.
     pub act: Act,
-    /// The new state of the procedure, for people.
+    /// The new state of the procedure, for display.
     pub reason: String,
 }
 

@@ -1,4 +1,5 @@
-//! What is due, and what may expire. Both follow from the contents of the repository, so a new primary continues without a handover.
+//! What is due, and what may expire. Both follow from the contents of the repository, so a new primary continues without any
+//! transferred state.
 
 use super::catalog::{BackupInfo, Catalog};
 use crate::cluster::{BackupRequest, RestoreMode, State, Work, is_in_future};

@@ -13,8 +13,8 @@ pub enum Verdict {
     Upgrade,
 }
 
-/// Decides it. `name` is the repository with the stanza; `found` its system identifier, with the end of its newest backup; `primary`
-/// what the primary has read there, if this member does not serve as the primary itself.
+/// Decides what to do with the stanza. `name` is the repository with the stanza; `found` its system identifier, with the end of its
+/// newest backup; `primary` what the primary has read there, if this member does not serve as the primary itself.
 ///
 /// # Errors
 /// It is another cluster's, or its storage is probably not mounted or not shared.

@@ -18,20 +18,20 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The time that a search may take.
 pub const FIND_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3_600);
-/// The most findings that are kept; the oldest are dropped.
+/// Maximum number of findings that are kept; the oldest are dropped.
 pub const MOST: usize = 200;
-/// The most transactions that are tracked. One that a crash has ended has no record of its end.
+/// Maximum number of transactions that are tracked. One that a crash has ended has no record of its end.
 const MOST_OPEN: usize = 100_000;
-/// The most tables that a finding names.
+/// Maximum number of tables that a finding names.
 const MOST_TABLES: usize = 5;
-/// The most locks, and new files, that are kept of one transaction.
+/// Maximum number of locks, and of new files, that are kept for one transaction.
 const MOST_LOCKS: usize = 50;
 /// The initial file numbers of `pg_class` and `pg_database`, and the first number of a user's relation.
 const PG_CLASS: u32 = 1259;
 const PG_DATABASE: u32 = 1262;
 const FIRST_USER_FILE: u32 = 16384;
 
-/// The most names that are read from the WAL.
+/// Maximum number of names that are read from the WAL.
 const MOST_NAMES: usize = 200_000;
 
 /// A file of a relation: the OID of its database, and its file number. The number 0 stands for the database itself.
@@ -135,7 +135,7 @@ impl TimeSearch {
         }
     }
 
-    /// Takes in the next line of pg_waldump.
+    /// Processes the next line of pg_waldump.
     pub fn feed(&mut self, line: &str) {
         let Some((manager, _, at, description)) = record(line).filter(|_| !self.is_complete) else {
             return;
@@ -165,7 +165,7 @@ impl Search {
         }
     }
 
-    /// Takes in the rows of `pg_class` in a WAL segment of this major version.
+    /// Processes the rows of `pg_class` in a WAL segment of this major version.
     pub fn read_names(&mut self, segment: &[u8], major: u32) {
         // The offset of `relisshared`, which is followed by `relpersistence` and `relkind`.
         let shared = if major >= 18 { 117 } else { 113 };
@@ -183,7 +183,7 @@ impl Search {
         }
     }
 
-    /// Takes in the next line, which pg_waldump has printed with the time zone UTC.
+    /// Processes the next line, which pg_waldump has printed with the time zone UTC.
     pub fn feed(&mut self, line: &str) {
         let Some((manager, xid, at, description)) = record(line) else {
             return;

@@ -371,7 +371,7 @@ pub(super) fn cancel(restart: &RollingRestart) -> Step {
 /// A restart that a node must carry out.
 #[derive(Clone, Copy, Debug)]
 pub struct RestartDuty {
-    /// The revision at which it was ordered, which identifies it.
+    /// The revision at which it was requested, which identifies it.
     pub since: Revision,
     /// The id of the procedure.
     pub id: Revision,

@@ -104,7 +104,7 @@ pub enum TargetDuty {
     },
 }
 
-/// What becomes of a target instance after an upgrade.
+/// The disposal of a target instance after an upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disposal {
     /// Stop it and leave its data, for this reason.
@@ -344,7 +344,7 @@ pub enum Resume {
 }
 
 impl Resume {
-    /// Decides it.
+    /// Decides the next step.
     pub fn of(stage: Stage, slots: usize, databases: usize, (subscribed, enabled): (usize, usize)) -> Self {
         match stage {
             _ if slots < databases => Self::Stranded,

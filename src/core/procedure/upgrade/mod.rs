@@ -370,7 +370,7 @@ fn cutover(
 }
 
 /// The point of no return. The new quorum has every standby that may have been counted, even one that was removed since: an election
-/// must hear from it.
+/// needs its promise.
 fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, Refusal> {
     let state = view.state;
     let primary = upgrade

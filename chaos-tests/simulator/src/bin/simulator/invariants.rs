@@ -41,7 +41,7 @@ fn three_hundred_simulations_violate_no_invariant() {
         "{commits} commits, {gates} gates, {handed_over} of {switchovers} switchovers, {pauses} runs with a pause, \
          {given_up} with a primary given up at any cost"
     );
-    // Faults that hit nothing and clients that write nothing would keep every promise too.
+    // Faults that hit nothing and clients that write nothing would satisfy every guarantee too.
     assert!(commits > 300 * SEEDS, "{commits} commits in {SEEDS} runs");
     assert!(gates > 2 * SEEDS, "{gates} gates opened in {SEEDS} runs");
     assert!(

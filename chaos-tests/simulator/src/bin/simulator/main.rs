@@ -1,4 +1,4 @@
-//! `make chaos-sim`: runs of the simulator, in order of their seeds; a seed alone tells its run.
+//! `make chaos-sim`: runs of the simulator, in order of their seeds; a single seed prints its trace.
 #![allow(
     clippy::disallowed_methods,
     reason = "it measures how fast it simulates; nothing simulated asks this clock"
@@ -99,7 +99,7 @@ fn main() {
     }
 }
 
-/// How many runs an inversion needs.
+/// How many runs a mutation needs.
 fn tried(mutation: Mutation, first: u64, runs: u64) {
     let begun = Instant::now();
     let found =

@@ -1,8 +1,8 @@
-//! Every protection left out once: a promise must break within a few runs, and none in the same ones with it.
+//! Each protection is disabled once: a guarantee must be violated within a few runs, and none in the same runs with it enabled.
 
 use matriarch_simulator::{self as simulator, Mutation};
 
-/// The first seed that breaks a promise must come within this many.
+/// The maximum number of seeds until the first violation.
 fn within(mutation: Mutation) -> u64 {
     match mutation {
         // About one run in twenty, one in ten, and one in sixty.
@@ -11,7 +11,7 @@ fn within(mutation: Mutation) -> u64 {
     }
 }
 
-/// `promises` are those that may be the ones to break.
+/// `promises` are the guarantees that may be violated.
 pub(crate) fn breaks(mutation: Mutation, promises: &[&str]) {
     let runs = within(mutation);
     let mut found = None;
