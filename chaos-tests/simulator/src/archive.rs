@@ -58,8 +58,8 @@ impl Archive {
     /// An archive with an outage, and with `drills` perhaps a restore drill. It has its own random number generator, so it does
     /// not affect other faults.
     pub fn new(world: &World, seed: u64, drills: bool) -> Self {
-        let mut dice = SeededRng::new(!seed);
-        let from = dice.ms(0, 12_000);
+        let mut rng = SeededRng::new(!seed);
+        let from = rng.ms(0, 12_000);
         let local = |node: &super::node::Node| Local {
             copy: node.ledger.incarnation,
             writing: (Timeline(1), FIRST),
@@ -67,8 +67,8 @@ impl Archive {
         };
         Self {
             files: BTreeMap::new(),
-            outage: from..from + dice.ms(0, 12_000),
-            drill_at: (drills && dice.chance(25)).then(|| dice.ms(0, 15_000)),
+            outage: from..from + rng.ms(0, 12_000),
+            drill_at: (drills && rng.chance(25)).then(|| rng.ms(0, 15_000)),
             nodes: world.nodes.iter().map(local).collect(),
         }
     }
@@ -138,7 +138,7 @@ pub fn round(world: &mut World, n: usize, run: u64) {
     }
     if world.archive.drill_at.take_if(|at| *at <= now).is_some() {
         let history = WalFile::History(world.archive.latest().next());
-        world.say(|| format!("a restore drill archives {history:?}"));
+        world.log(|| format!("a restore drill archives {history:?}"));
         world.archive.files.insert(history, FOREIGN);
     }
     if world.nodes[n].pg.proc == Proc::Primary {
@@ -195,7 +195,7 @@ fn keep(world: &mut World, n: usize, position: Lsn) {
     };
     let mut keeper = std::mem::take(&mut local.keeper);
     let digest = node.daemon.iter().flat_map(|daemon| daemon.answer.digest.iter());
-    keeper.hear(SYSTEM, digest.filter_map(|seen| seen.report.archive));
+    keeper.hear(SYSTEM, digest.filter_map(|aged| aged.report.archive));
     let from = match world.mutation {
         Mutation::ArchiveUnretained => floor(position.0),
         _ => keeper.retain_from(&server, u64::MAX).0.min(floor(position.0)),

@@ -49,26 +49,26 @@ fn open_gate(world: &mut World) -> Option<usize> {
     let open: Vec<usize> = (0..world.nodes.len())
         .filter(|n| world.nodes[*n].gate.is_some())
         .collect();
-    let chosen = world.dice.below(open.len());
+    let chosen = world.rng.below(open.len());
     open.get(chosen).copied()
 }
 
 pub fn answered(world: &mut World, client: usize, serial: u64, n: usize) {
-    let asked = &mut world.clients[client];
-    if asked.serial != serial || !asked.waiting {
+    let writer = &mut world.clients[client];
+    if writer.serial != serial || !writer.waiting {
         return;
     }
-    asked.waiting = false;
-    if asked.pinned.is_none() && world.nodes[n].gate.is_some() {
+    writer.waiting = false;
+    if writer.pinned.is_none() && world.nodes[n].gate.is_some() {
         world.oracle.gate_answer_at = world.now;
     }
     world.soon(20, 60, Event::Client(client));
 }
 
 pub fn give_up(world: &mut World, client: usize, serial: u64) {
-    let asked = &mut world.clients[client];
-    if asked.serial == serial && asked.waiting {
-        asked.waiting = false;
+    let writer = &mut world.clients[client];
+    if writer.serial == serial && writer.waiting {
+        writer.waiting = false;
         world.after(1_000, Event::Client(client));
     }
 }

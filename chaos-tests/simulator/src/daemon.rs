@@ -33,7 +33,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
         world.soon(20, 150, Event::GuardBorn(n));
     }
     let state = world.nodes[n].state.clone();
-    membership::join_anew(world, n, &state);
+    membership::rejoin_cluster(world, n, &state);
     if tick {
         super::disks::reinitialize_diverged(world, n);
         super::archive::round(world, n, run);
@@ -51,10 +51,10 @@ pub fn step(world: &mut World, n: usize, event: core::Event) {
     let mut events = VecDeque::from([event]);
     while let Some(event) = events.pop_front() {
         super::restore::work(world, n);
-        let seen = see(world, n);
+        let observation = observe(world, n);
         let Some(daemon) = world.daemon(n) else { return };
-        let actions = daemon.core.step(event, &seen);
-        tell_duty(world, n);
+        let actions = daemon.core.step(event, &observation);
+        trace_duty(world, n);
         for action in actions {
             if let Action::Arm(epoch) = action
                 && !arm(world, n, epoch)
@@ -67,19 +67,19 @@ pub fn step(world: &mut World, n: usize, event: core::Event) {
     }
 }
 
-fn tell_duty(world: &mut World, n: usize) {
+fn trace_duty(world: &mut World, n: usize) {
     if !world.trace {
         return;
     }
     let Some(daemon) = world.daemon(n) else { return };
-    let owed = format!("{:?}", daemon.core.duty());
-    if daemon.owed != owed {
-        daemon.owed.clone_from(&owed);
-        world.say(|| format!("{n}: owes {owed}"));
+    let duty = format!("{:?}", daemon.core.duty());
+    if daemon.last_duty != duty {
+        daemon.last_duty.clone_from(&duty);
+        world.log(|| format!("{n}: owes {duty}"));
     }
 }
 
-fn see(world: &World, n: usize) -> Observation {
+fn observe(world: &World, n: usize) -> Observation {
     let (node, now) = (&world.nodes[n], world.moment(n));
     let mut state = node.state.clone();
     if world.mutation == Mutation::HandsOn {
@@ -187,7 +187,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
             renews,
         } => publish(world, n, *report, urgent, renews),
         Action::Probe => probe_now(world, n),
-        Action::Log(_, line) => world.say(|| format!("{n}: {line}")),
+        Action::Log(_, line) => world.log(|| format!("{n}: {line}")),
         Action::CheckDisk(_) => return Some(core::Event::DiskChecked(core::DiskCheck::default())),
         Action::Check(check) => return super::impairments::attempt(world, n, check),
         Action::CheckBinary => return Some(core::Event::BinaryChecked(Ok(()))),
@@ -198,7 +198,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
             world.soon(0, 2, Event::Kill(n, pm));
         }
         Action::Exit(outcome) => {
-            world.say(|| format!("{n}: its daemon ends: {outcome:?}"));
+            world.log(|| format!("{n}: its daemon ends: {outcome:?}"));
             world.nodes[n].is_outdated = false;
             machine::crash_daemon(world, n);
             world.soon(900, 1_100, Event::BootDaemon(n));
@@ -232,7 +232,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
     if matches!(operation, Operation::Clone { .. }) {
         world.nodes[n].pg.present = false;
     }
-    world.say(|| format!("{n}: begins {}", operation.kind()));
+    world.log(|| format!("{n}: begins {}", operation.kind()));
     let (id, slot) = (world.fresh(), operation.slot());
     let Some(daemon) = world.daemon(n) else { return };
     let run = daemon.run;
@@ -249,13 +249,13 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
 fn check_begun_in_pause(world: &mut World, n: usize, operation: &Operation) {
     match operation {
         Operation::Stop(Stop::Switchover { .. } | Stop::Demoted) => excuse(world, n),
-        Operation::StartStandby(_) => operator::check_hands_off(world, n, "starts PostgreSQL"),
+        Operation::StartStandby(_) => operator::check_not_paused(world, n, "starts PostgreSQL"),
         Operation::Stop(Stop::Standby { why: None }) => {
-            operator::check_hands_off(world, n, "stops a standby")
+            operator::check_not_paused(world, n, "stops a standby")
         }
-        Operation::Rewind { .. } => operator::check_hands_off(world, n, "rewinds"),
+        Operation::Rewind { .. } => operator::check_not_paused(world, n, "rewinds"),
         Operation::Clone { .. } if world.nodes[n].pg.present => {
-            operator::check_hands_off(world, n, "copies over data")
+            operator::check_not_paused(world, n, "copies over data")
         }
         _ => {}
     }
@@ -267,7 +267,7 @@ pub fn excuse(world: &mut World, n: usize) {
 }
 
 fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews: bool) {
-    super::disks::bend_report(world.mutation, &mut report);
+    super::disks::mutate_report(world.mutation, &mut report);
     let (now, skipped) = (world.moment(n), world.mutation == Mutation::BarrierSkipped);
     let node = &mut world.nodes[n];
     let Some(daemon) = &mut node.daemon else { return };
@@ -301,11 +301,11 @@ fn reach(world: &mut World, n: usize, primary: Primary) {
     let (found, us) = if is_silent || node.delays.machine_until > world.now {
         (Reachability::Silent, 150_000)
     } else if node.pg.is_up() {
-        (Reachability::Answers, world.net.latency(&mut world.dice))
+        (Reachability::Answers, world.net.latency(&mut world.rng))
     } else if node.daemon.is_some() {
-        (Reachability::Silent, world.net.latency(&mut world.dice))
+        (Reachability::Silent, world.net.latency(&mut world.rng))
     } else {
-        (Reachability::Refuses, world.net.latency(&mut world.dice))
+        (Reachability::Refuses, world.net.latency(&mut world.rng))
     };
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
         world.after(
@@ -463,12 +463,12 @@ impl Daemon {
         voters: usize,
         running: Option<Epoch>,
         ledger: &matriarch_core::node::ledger::Facts,
-        seen: &Observation,
+        observation: &Observation,
     ) -> Self {
-        let info = core::info(&seen.config, seen.group.id, ledger);
+        let info = core::info(&observation.config, observation.group.id, ledger);
         Self {
             run,
-            core: core::Core::new(run, ledger.clone(), running, seen),
+            core: core::Core::new(run, ledger.clone(), running, observation),
             lead: matriarch_core::leader::Core::default(),
             member_reports: matriarch_core::leader::reports::MemberReports::default(),
             lease: core::lease::Lease::default(),
@@ -479,26 +479,26 @@ impl Daemon {
             report: Report::first(info),
             lines: vec![super::node::Line::default(); voters],
             asking: Vec::new(),
-            loop_at: seen.now,
+            loop_at: observation.now,
             pass_due: false,
             lead_due: false,
             proposing: None,
-            owed: String::new(),
+            last_duty: String::new(),
         }
     }
 }
 
 /// Starts the daemon of a node: it takes over the deadline that an earlier one left with the guard.
 pub fn new_daemon(world: &mut World, n: usize, run: u64) -> Daemon {
-    let seen = see(world, n);
+    let observation = observe(world, n);
     let (node, voters) = (&world.nodes[n], world.nodes.len());
-    let armed = seen.guard.postmaster.and(seen.guard.armed);
+    let armed = observation.guard.postmaster.and(observation.guard.armed);
     let running = armed.map(|(epoch, _)| epoch);
-    let mut daemon = Daemon::new(run, voters, running, &node.ledger, &seen);
+    let mut daemon = Daemon::new(run, voters, running, &node.ledger, &observation);
     if let Some((epoch, until)) = armed {
-        daemon.lease.resume(epoch, until, seen.now);
+        daemon.lease.resume(epoch, until, observation.now);
     }
-    daemon.member_reports.note_state(&node.state, seen.now);
+    daemon.member_reports.note_state(&node.state, observation.now);
     daemon
 }
 

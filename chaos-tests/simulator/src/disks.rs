@@ -44,7 +44,7 @@ pub fn inject(world: &mut World, fault: DiskFault) {
         DiskFault::Snapshot => {
             let n = FaultTarget::Primary.node(world);
             let mut pg = world.nodes[n].pg.clone();
-            pg.crash(true, &mut world.dice);
+            pg.crash(true, &mut world.rng);
             pg.proc = Proc::Down;
             world.snapshot = Some(Snapshot(n, pg, world.nodes[n].ledger.clone()));
         }
@@ -89,7 +89,7 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
     let status = node.state.wal_status(&node.name, node.ledger.incarnation);
     if world.healed && matches!(status, Some(WalStatus::Diverged(_))) {
         let (force, from_leader) = (false, false);
-        operator::order_node(
+        operator::request_of_node(
             world,
             FaultTarget::Node(n),
             NodeRequest::Reinitialize { force, from_leader },
@@ -98,7 +98,7 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
 }
 
 /// Removes from a report the data on which the disabled protection relies.
-pub fn bend_report(mutation: Mutation, report: &mut Report) {
+pub fn mutate_report(mutation: Mutation, report: &mut Report) {
     match (mutation, &mut report.postgres, &mut report.promise) {
         // `AnyEpochLeased`: otherwise the leader waits for the former primary to start, and the second election never happens.
         (Mutation::PrimaryWalTrusted | Mutation::AnyEpochLeased, Some(postgres), _) => {
@@ -112,9 +112,9 @@ pub fn bend_report(mutation: Mutation, report: &mut Report) {
 }
 
 /// The primary returns with an old disk; with `restarts` it was restarted in place after the snapshot.
-pub fn old_disk(t: u64, restarts: bool, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+pub fn old_disk(t: u64, restarts: bool, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = vec![
-        (t - dice.between(2_500, 3_500), Fault::Disk(DiskFault::Snapshot)),
+        (t - rng.between(2_500, 3_500), Fault::Disk(DiskFault::Snapshot)),
         (t + 1_000, Fault::Disk(DiskFault::Restore(None))),
     ];
     faults.extend(restarts.then_some((t - 2_000, Fault::Restart(FaultTarget::Primary))));
@@ -134,14 +134,14 @@ pub fn old_disk_unseen(t: u64) -> Vec<(u64, Fault)> {
 }
 
 /// A standby's WAL is damaged, and the other one may be behind. Then a switchover to it begins, or the primary is lost.
-pub fn damaged(t: u64, damage: DiskFault, then: Fault, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+pub fn damaged(t: u64, damage: DiskFault, then: Fault, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = vec![
         (t - 1_000, Fault::SlowReplay(FaultTarget::Third, true)),
         (t - 100, Fault::Disk(damage)),
         (t, then),
     ];
     faults.extend(
-        dice.chance(50)
+        rng.chance(50)
             .then_some((t - 400, Fault::Starve(FaultTarget::Leader, 1_500))),
     );
     faults

@@ -37,14 +37,14 @@ pub fn round_trips_ms(world: &World, n: usize) -> BTreeMap<u64, u64> {
 }
 
 /// A random site loses power, or its links to the other sites, for `ms`.
-pub fn lose_site(at: u64, ms: u64, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
-    let site = SITES[dice.below(SITES.len())];
+pub fn lose_site(at: u64, ms: u64, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
+    let site = SITES[rng.below(SITES.len())];
     let nodes = |there: bool| {
         (0..SITES.len())
             .filter(move |n| (SITES[*n] == site) == there)
             .map(FaultTarget::Node)
     };
-    match dice.chance(50) {
+    match rng.chance(50) {
         true => nodes(true).map(|node| (at, Fault::CrashNode(node, ms))).collect(),
         false => nodes(true)
             .flat_map(|node| nodes(false).map(move |other| (at, Fault::Cut(node, other, true, ms))))

@@ -40,7 +40,7 @@ pub enum Event {
     Propose(usize, u64, Rc<Command>),
     Job(usize, u64, u64, u8),
     Reached(usize, u64, Primary, Reachability),
-    Ordered(usize, u64, NodeRequest),
+    Requested(usize, u64, NodeRequest),
     /// A write of a self-test completes.
     Checked(usize, u64, core::Check),
     /// New `synchronous_standby_names` take effect late.
@@ -118,7 +118,7 @@ fn owner(world: &World, event: &Event) -> Owner {
         | Event::Job(n, ..)
         | Event::Reached(n, ..)
         | Event::Checked(n, ..)
-        | Event::Ordered(n, ..) => Owner::Daemon(*n),
+        | Event::Requested(n, ..) => Owner::Daemon(*n),
         Event::GuardLooks(n, _)
         | Event::GuardBorn(n)
         | Event::Started(n, _)
@@ -153,7 +153,7 @@ pub fn happen(world: &mut World, event: Event) {
         }
         Event::Deliver(..) => {}
         Event::RaftTick(n, run) if alive(world, n, run) => {
-            let out = world.nodes[n].raft.tick(world.now, &mut world.dice);
+            let out = world.nodes[n].raft.tick(world.now, &mut world.rng);
             world.send_raft(n, out);
             leader::after_raft(world, n);
             world.after(RAFT_TICK, Event::RaftTick(n, run));
@@ -170,9 +170,9 @@ pub fn happen(world: &mut World, event: Event) {
         Event::Checked(n, run, check) if alive(world, n, run) => {
             daemon::step(world, n, core::Event::Checked(check, core::CheckResult::Passed));
         }
-        Event::Ordered(n, run, order) if alive(world, n, run) => {
+        Event::Requested(n, run, request) if alive(world, n, run) => {
             daemon::excuse(world, n);
-            daemon::step(world, n, core::Event::Request(order, 0));
+            daemon::step(world, n, core::Event::Request(request, 0));
         }
         Event::Names(n, names) => server::take_names(world, n, &names),
         Event::RaftTick(..)
@@ -184,7 +184,7 @@ pub fn happen(world: &mut World, event: Event) {
         | Event::Job(..)
         | Event::Reached(..)
         | Event::Checked(..)
-        | Event::Ordered(..) => {}
+        | Event::Requested(..) => {}
         Event::GuardLooks(n, run) => guard::look(world, n, run),
         Event::GuardBorn(n) => guard::born(world, n),
         Event::Started(n, pm) => server::started(world, n, pm),
@@ -212,8 +212,10 @@ pub fn happen(world: &mut World, event: Event) {
 
 fn deliver(world: &mut World, from: usize, to: usize, message: Message) {
     match message {
-        Message::Raft(word) => {
-            let out = world.nodes[to].raft.hear(from, word, world.now, &mut world.dice);
+        Message::Raft(raft_message) => {
+            let out = world.nodes[to]
+                .raft
+                .receive(from, raft_message, world.now, &mut world.rng);
             world.send_raft(to, out);
             leader::after_raft(world, to);
         }
@@ -221,9 +223,13 @@ fn deliver(world: &mut World, from: usize, to: usize, message: Message) {
         Message::Reply(answer, serial) => reports::replied(world, from, to, answer, serial),
         Message::Restore(step) => super::restore::request(world, &step),
         Message::Upgrade(step) => super::operator::upgrade(world, &step),
-        Message::Poke => leader::poked(world, to),
-        Message::HeardOf(member, asked_at) => leader::asked_about(world, from, to, (&member, asked_at)),
-        Message::Heard(asked_at, age_ms) => leader::told_about(world, from, to, (asked_at, age_ms)),
+        Message::Poke => leader::on_report_request(world, to),
+        Message::HeardOf(member, asked_at) => {
+            leader::on_reachability_query(world, from, to, (&member, asked_at))
+        }
+        Message::Heard(asked_at, age_ms) => {
+            leader::on_reachability_response(world, from, to, (asked_at, age_ms))
+        }
         Message::Forward(command) => {
             if let Some((_, _, out)) = world.nodes[to].raft.propose(command, world.now) {
                 world.send_raft(to, out);

@@ -118,7 +118,7 @@ pub enum Fault {
     /// An operator cancels one.
     Cancel(matriarch_core::cluster::Revision),
     /// This happens to the next node that reaches this step of an upgrade.
-    AtStep(upgrade::Step, upgrade::Harm),
+    AtStep(upgrade::Step, upgrade::StepFault),
 }
 
 pub fn inject(world: &mut World, fault: Fault) {
@@ -130,7 +130,7 @@ pub fn inject(world: &mut World, fault: Fault) {
     {
         return;
     }
-    world.say(|| format!("FAULT {fault:?}"));
+    world.log(|| format!("FAULT {fault:?}"));
     match fault {
         Fault::Isolate(who, ms) => {
             let n = who.node(world);
@@ -154,8 +154,8 @@ pub fn inject(world: &mut World, fault: Fault) {
                 world.net.cut(to, from, false);
             }
         }
-        Fault::NetworkQuality(weather, calm) => {
-            world.net.weather = weather;
+        Fault::NetworkQuality(quality, calm) => {
+            world.net.quality = quality;
             world.net.raft_calm = calm;
         }
         Fault::Starve(who, ms) => {
@@ -210,7 +210,7 @@ fn process_fault(world: &mut World, fault: Fault) {
         Fault::PauseNode(who, ms) => {
             let n = who.node(world);
             world.nodes[n].delays.machine_until = now + ms * 1_000;
-            world.oracle.stood_still[n] = true;
+            world.oracle.was_stalled[n] = true;
         }
         Fault::SlowReplay(who, slow) => {
             let n = who.node(world);
@@ -244,12 +244,12 @@ fn process_fault(world: &mut World, fault: Fault) {
         Fault::CrashOnPromotion => world.net.traps.promotion = true,
         Fault::IsolateOnPromotion => world.net.traps.promotion_cut = true,
         Fault::PauseOnEpoch => world.net.traps.epoch = true,
-        _ => ordered(world, fault),
+        _ => inject_request(world, fault),
     }
 }
 
 /// Injects operators' requests, and the checks of their results.
-fn ordered(world: &mut World, fault: Fault) {
+fn inject_request(world: &mut World, fault: Fault) {
     match fault {
         Fault::Ttl(ttl_ms) => operator::configure_ttl(world, ttl_ms),
         Fault::Switchover(to) => operator::switchover(world, to, None),
@@ -259,16 +259,16 @@ fn ordered(world: &mut World, fault: Fault) {
         Fault::FailoverLossy(to) => operator::failover(world, to, true),
         Fault::Restart(who) => {
             let request = "{}".to_owned();
-            operator::order_node(world, who, NodeRequest::Restart { request });
+            operator::request_of_node(world, who, NodeRequest::Restart { request });
         }
         Fault::Reinitialize(who) => {
-            let (force, from_leader) = (world.dice.chance(50), world.dice.chance(50));
-            operator::order_node(world, who, NodeRequest::Reinitialize { force, from_leader });
+            let (force, from_leader) = (world.rng.chance(50), world.rng.chance(50));
+            operator::request_of_node(world, who, NodeRequest::Reinitialize { force, from_leader });
         }
         Fault::Procedure(case) => super::procedure::begin(world, case),
         Fault::Cancel(id) => operator::request(world, |view| matriarch_core::procedure::cancel(view, id)),
         Fault::Upgrade(in_place) => upgrade::operate(world, in_place),
-        Fault::AtStep(step, harm) => world.net.traps.upgrade = Some((step, harm)),
+        Fault::AtStep(step, step_fault) => world.net.traps.upgrade = Some((step, step_fault)),
         Fault::PromoteCluster(with_token) => site::promote(world, with_token),
         Fault::SiteSwitchover => site::switch_timeline(world),
         Fault::Unscheduled => operator::unschedule(world),
@@ -278,10 +278,10 @@ fn ordered(world: &mut World, fault: Fault) {
         }
         Fault::TakeOut(who, ms) => {
             let n = who.node(world);
-            membership::take_out(world, n);
+            membership::remove_member(world, n);
             world.soon(ms, ms + 1, Event::Fault(Fault::LetIn(n)));
         }
-        Fault::LetIn(n) => membership::let_in(world, n),
+        Fault::LetIn(n) => membership::readmit(world, n),
         Fault::Left => membership::check_left(world),
         Fault::Joined => membership::check_joined(world),
         Fault::Pause(ms) => {
@@ -295,14 +295,14 @@ fn ordered(world: &mut World, fault: Fault) {
 }
 
 /// A promise was made.
-pub fn spring_promise(world: &mut World, n: usize) {
+pub fn trigger_on_promise(world: &mut World, n: usize) {
     if n == FaultTarget::Third.node(world) && std::mem::take(&mut world.net.traps.promise) {
         world.net.starved.fill(false);
         world.soon(2, 4, Event::Fault(Fault::CrashDaemon(FaultTarget::Node(n), 60)));
     }
 }
 
-pub fn spring_promotion(world: &mut World, n: usize) {
+pub fn trigger_on_promotion(world: &mut World, n: usize) {
     if std::mem::take(&mut world.net.traps.promotion_cut) {
         world.after(1, Event::Fault(Fault::Isolate(FaultTarget::Node(n), 6_000)));
     }
@@ -312,7 +312,7 @@ pub fn spring_promotion(world: &mut World, n: usize) {
 }
 
 /// A node learns that it holds a new epoch.
-pub fn spring_epoch(world: &mut World, n: usize) {
+pub fn trigger_on_epoch(world: &mut World, n: usize) {
     if std::mem::take(&mut world.net.traps.epoch) {
         world.net.raft_deaf[n] = true;
         world.nodes[n].delays.daemon_until = world.now + 2_900_000;
@@ -321,10 +321,10 @@ pub fn spring_epoch(world: &mut World, n: usize) {
 
 /// Heals all faults, except perhaps one direction of one link.
 pub fn heal(world: &mut World) {
-    world.say(|| "everything is healed".to_owned());
+    world.log(|| "everything is healed".to_owned());
     world.healed = true;
     world.net.heal();
-    world.net.weather = NetworkQuality::default();
+    world.net.quality = NetworkQuality::default();
     if let Some((from, to)) = world.net.for_ever {
         world.net.cut(from, to, true);
     }
@@ -337,7 +337,7 @@ pub fn heal(world: &mut World) {
         machine::boot(world, n);
         machine::boot_daemon(world, n);
         membership::tag(world, n, false);
-        membership::let_in(world, n);
+        membership::readmit(world, n);
     }
     oracle::note_reach(world);
     operator::resume(world);

@@ -16,7 +16,7 @@ pub fn crash(world: &mut World, n: usize) {
     if world.nodes[n].guard.take().is_none() {
         return;
     }
-    world.say(|| format!("{n}: guard dies"));
+    world.log(|| format!("{n}: guard dies"));
     let pm = world.nodes[n].pg.pm;
     world.soon(0, 30, Event::Kill(n, pm));
     world.wake(n);
@@ -86,8 +86,8 @@ pub fn look(world: &mut World, n: usize, run: u64) {
         return;
     }
     guard.fencing = Some(epoch);
-    world.say(|| format!("{n}: the guard fences epoch {epoch}"));
+    world.log(|| format!("{n}: the guard fences epoch {epoch}"));
     let last = world.nodes[n].clock.when(until).max(world.now + 1);
-    let us = world.dice.between(0, last - world.now);
+    let us = world.rng.between(0, last - world.now);
     world.after(us, Event::Kill(n, pg));
 }

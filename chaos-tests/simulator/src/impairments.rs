@@ -94,22 +94,22 @@ pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event>
 }
 
 /// One impairment of an otherwise healthy cluster, and whether the primary must be replaced for it.
-pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+pub fn single(mode: SyncMode, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     use FaultTarget::{Leader, Node, Primary, Third};
     use Impairment::{Disk, Logins, Mtu, Port};
-    let (impairments, is_replaced) = match dice.below(10) {
+    let (impairments, is_replaced) = match rng.below(10) {
         0 => (vec![Disk(Primary, 11_000)], true),
         1 => (vec![Logins(Primary)], true),
         2 => (vec![Port(Primary)], mode != SyncMode::Off),
         3 => (vec![Disk(Primary, HANG_MS - 500)], false),
         4 => ((0..3).map(|n| Disk(Node(n), 7_000)).collect(), false),
-        5 => (vec![Disk([Leader, Third][dice.below(2)], 11_000)], false),
-        6 => (vec![Logins([Leader, Third][dice.below(2)])], false),
+        5 => (vec![Disk([Leader, Third][rng.below(2)], 11_000)], false),
+        6 => (vec![Logins([Leader, Third][rng.below(2)])], false),
         7 => (vec![Mtu(Primary)], mode != SyncMode::Off),
-        8 => (vec![Mtu([Leader, Third][dice.below(2)])], false),
-        _ => (vec![Port([Leader, Third][dice.below(2)])], false),
+        8 => (vec![Mtu([Leader, Third][rng.below(2)])], false),
+        _ => (vec![Port([Leader, Third][rng.below(2)])], false),
     };
-    let at = BEGIN_MS + dice.between(0, 500);
+    let at = BEGIN_MS + rng.between(0, 500);
     let faults = [Impairment::Mark]
         .into_iter()
         .chain(impairments)
@@ -121,16 +121,16 @@ pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
 }
 
 /// A few impairments at any time, to be combined with other faults.
-pub fn several(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
-    let one = |dice: &mut SeededRng| {
-        let (at, who) = (dice.between(3_000, 12_000), super::scenarios::anybody(dice));
-        let impairment = match dice.below(5) {
+pub fn several(rng: &mut SeededRng) -> Vec<(u64, Fault)> {
+    let one = |rng: &mut SeededRng| {
+        let (at, who) = (rng.between(3_000, 12_000), super::scenarios::random_target(rng));
+        let impairment = match rng.below(5) {
             0 => Impairment::Logins(who),
             1 => Impairment::Port(who),
             2 => Impairment::Mtu(who),
-            _ => Impairment::Disk(who, dice.between(500, 18_000 - at)),
+            _ => Impairment::Disk(who, rng.between(500, 18_000 - at)),
         };
         (at, Fault::Impair(impairment))
     };
-    (0..dice.between(1, 4)).map(|_| one(dice)).collect()
+    (0..rng.between(1, 4)).map(|_| one(rng)).collect()
 }

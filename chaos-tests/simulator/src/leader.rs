@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 const PROPOSE_DEADLINE: u64 = 5_000_000;
 
-pub fn poked(world: &mut World, n: usize) {
+pub fn on_report_request(world: &mut World, n: usize) {
     daemon::probe_now(world, n);
     daemon::step(world, n, node::Event::ReportRequested);
 }
@@ -30,7 +30,7 @@ pub fn poked(world: &mut World, n: usize) {
 fn lead_since(world: &World, n: usize, now: Moment) -> Moment {
     match world.mutation {
         Mutation::NoWaitByANewLeader => Moment(now.0.saturating_sub(30_000)),
-        Mutation::WaitFromNoticing => world.nodes[n].clock.at(world.nodes[n].raft.heard),
+        Mutation::WaitFromNoticing => world.nodes[n].clock.at(world.nodes[n].raft.last_contact),
         Mutation::WaitLessVoteLease => Moment(now.0.saturating_sub(400)),
         _ => now,
     }
@@ -61,8 +61,8 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     if daemon.proposing.is_some() {
         return;
     }
-    let state = state_as_bent(world, n);
-    let judgement = judge(world, n, &state, now);
+    let state = mutated_state(world, n);
+    let evaluation = evaluate(world, n, &state, now);
     let node = &world.nodes[n];
     let caught_up: Vec<u64> = node
         .raft
@@ -73,7 +73,7 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     let holder = state.primacy.held().map(|(holder, _)| place(&state, holder));
     let refuses =
         |at: usize| world.nodes[at].up && world.nodes[at].daemon.is_none() && world.net.connects(n, at);
-    let seen = LeaderObservation {
+    let observation = LeaderObservation {
         me: &world.nodes[n].name.clone(),
         now,
         wall_ms: now_us / 1_000,
@@ -84,14 +84,14 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
         waiting: None,
     };
     let Some(daemon) = world.daemon(n) else { return };
-    let actions = daemon.lead.step(judgement, &seen);
+    let actions = daemon.lead.step(evaluation, &observation);
     for action in actions {
         carry_out(world, n, &state, action);
     }
 }
 
 /// The agreed state as the decision code sees it under the mutation.
-fn state_as_bent(world: &World, n: usize) -> Arc<State> {
+fn mutated_state(world: &World, n: usize) -> Arc<State> {
     let mut state = world.nodes[n].state.clone();
     if world.mutation == Mutation::PauseTimed {
         Arc::make_mut(&mut state).pause = Pause::Off;
@@ -100,13 +100,15 @@ fn state_as_bent(world: &World, n: usize) -> Arc<State> {
         Arc::make_mut(&mut state).inherited_wal = None;
     }
     if let (Mutation::LossUnasked, Some(_)) = (world.mutation, &state.switchover) {
-        let asked = Arc::make_mut(&mut state).switchover.as_mut();
-        asked.into_iter().for_each(|asked| asked.accept_loss = true);
+        let switchover = Arc::make_mut(&mut state).switchover.as_mut();
+        switchover
+            .into_iter()
+            .for_each(|switchover| switchover.accept_loss = true);
     }
     state
 }
 
-fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Evaluation> {
+fn evaluate(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Evaluation> {
     let node = &world.nodes[n];
     let daemon = node.daemon.as_ref()?;
     let ahead_ms = if world.mutation == Mutation::TimeIgnored {
@@ -125,21 +127,21 @@ fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Eva
     };
     let wall_ms = world.now / 1_000 + ahead_ms;
     let acts = daemon.lead.is_alert();
-    let mut judgement = daemon.member_reports.judge(&agreed, now, wall_ms, acts)?;
+    let mut evaluation = daemon.member_reports.judge(&agreed, now, wall_ms, acts)?;
     if world.mutation == Mutation::CandidateUnchecked {
         let ended = |view: &View<'_>| view.ended().is_some();
         let ended = daemon.member_reports.look(&agreed, now, 0, ended);
-        promote_anyway(state, ended == Some(true), &mut judgement);
+        promote_anyway(state, ended == Some(true), &mut evaluation);
     }
     if world.mutation == Mutation::OneHeard {
-        mutation::hear_one(world, n, state, &mut judgement, now);
+        mutation::accept_first_promise(world, n, state, &mut evaluation, now);
     }
     if let (Mutation::ElectedAlone, Verdict::Propose(Act::Elect { quorum, .. }, _)) =
-        (world.mutation, &mut judgement.verdict)
+        (world.mutation, &mut evaluation.verdict)
     {
         *quorum = Quorum::only(quorum.primary.clone(), quorum.copy);
     }
-    Some(judgement)
+    Some(evaluation)
 }
 
 fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
@@ -148,7 +150,7 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
     };
     match action {
         Action::Reevaluate => world.after(300, Event::Lead(n, run, false)),
-        Action::Log { line, .. } => world.say(|| format!("{n}: {line}")),
+        Action::Log { line, .. } => world.log(|| format!("{n}: {line}")),
         Action::RequestReports => {
             world.after(50, Event::Deliver(n, n, Message::Poke));
             for to in (0..world.nodes.len()).filter(|to| *to != n) {
@@ -166,7 +168,7 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
             }
         }
         Action::Transfer { to, why } => {
-            world.say(|| format!("{n}: hands the lead to {to}, {why}"));
+            world.log(|| format!("{n}: hands the lead to {to}, {why}"));
             let out = world.nodes[n].raft.hand_over(place_of_id(to));
             world.send_raft(n, out);
         }
@@ -175,14 +177,14 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
 }
 
 fn begin_proposal(world: &mut World, n: usize, state: &Arc<State>, command: Command) {
-    let mut us = world.dice.between(50, 600);
+    let mut us = world.rng.between(50, 600);
     if let (Mutation::NamesBeforeRecord, Act::AddQuorum { quorum: Some(quorum) }) =
         (world.mutation, &command.act)
     {
         let primary = place(state, &quorum.primary);
         let names = sync::names(quorum, world.mode);
         server::take_names(world, primary, &names);
-        us = world.dice.ms(1_000, 2_500);
+        us = world.rng.ms(1_000, 2_500);
     }
     let now_us = world.now;
     let Some(daemon) = world.daemon(n) else { return };
@@ -196,7 +198,12 @@ fn begin_proposal(world: &mut World, n: usize, state: &Arc<State>, command: Comm
 }
 
 /// Answers for how long a member has been silent here.
-pub fn asked_about(world: &mut World, from: usize, n: usize, (member, asked_at): (&MemberName, Moment)) {
+pub fn on_reachability_query(
+    world: &mut World,
+    from: usize,
+    n: usize,
+    (member, asked_at): (&MemberName, Moment),
+) {
     let now = world.moment(n);
     if let Some(daemon) = world.daemon(n) {
         let age_ms = daemon.member_reports.silence_ms(member, now);
@@ -204,7 +211,12 @@ pub fn asked_about(world: &mut World, from: usize, n: usize, (member, asked_at):
     }
 }
 
-pub fn told_about(world: &mut World, from: usize, n: usize, (asked_at, age_ms): (Moment, Option<u64>)) {
+pub fn on_reachability_response(
+    world: &mut World,
+    from: usize,
+    n: usize,
+    (asked_at, age_ms): (Moment, Option<u64>),
+) {
     let (now, voter) = (world.moment(n), world.nodes[from].raft_id());
     if let Some(daemon) = world.daemon(n) {
         let at = now;
@@ -258,7 +270,7 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     if matches!(outcome, Outcome::Applied(_)) {
         let before = world.nodes[n].state.clone();
         operator::check_unmoved(world, n, &before, command);
-        operator::check_ordered(world, n, &before, command);
+        operator::check_requested(world, n, &before, command);
         if world.agreed().revision == before.revision {
             super::procedure::check_agreed(world, &before, &state);
         }
@@ -293,7 +305,7 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     world.oracle.learn(&state);
     oracle::note_pause(world);
     if holds {
-        faults::spring_epoch(world, n);
+        faults::trigger_on_epoch(world, n);
     }
     world.wake(n);
 }

@@ -117,7 +117,7 @@ pub struct Simulation {
     /// Scheduled switchovers that began.
     pub scheduled: u64,
     /// Members whose removal was verified.
-    pub taken_out: u64,
+    pub removals: u64,
     /// How often another major version took over.
     pub upgrades: u64,
     /// The phases and outcomes of procedures, in order.
@@ -127,27 +127,33 @@ pub struct Simulation {
     /// Whether an operator accepted data loss in a failover.
     pub given_up: bool,
     /// A description of the run.
-    pub told: String,
+    pub description: String,
 }
 
 /// Runs one seed. `trace` prints its events to standard error.
 pub fn run(seed: u64, mutation: Mutation, trace: bool) -> Simulation {
-    tell(seed, mutation, mutation, None, trace)
+    simulate(seed, mutation, mutation, None, trace)
 }
 
 /// The same with this scenario, whatever the seed would choose.
 pub fn run_scenario(seed: u64, scenario: Scenario, trace: bool) -> Simulation {
-    tell(seed, Mutation::No, Mutation::No, Some(scenario), trace)
+    simulate(seed, Mutation::No, Mutation::No, Some(scenario), trace)
 }
 
 /// The run that tests a mutation, but with the protection enabled.
 pub fn run_protected(seed: u64, mutation: Mutation) -> Simulation {
-    tell(seed, mutation, Mutation::No, None, false)
+    simulate(seed, mutation, Mutation::No, None, false)
 }
 
-fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>, trace: bool) -> Simulation {
-    let mut dice = SeededRng::new(seed);
-    let (chosen, mode) = Scenario::against(against, &mut dice);
+fn simulate(
+    seed: u64,
+    against: Mutation,
+    mutation: Mutation,
+    only: Option<Scenario>,
+    trace: bool,
+) -> Simulation {
+    let mut rng = SeededRng::new(seed);
+    let (chosen, mode) = Scenario::against(against, &mut rng);
     let is_site_seed = against == Mutation::No && seed.is_multiple_of(10);
     let scenario = only.unwrap_or(if is_site_seed { Scenario::SiteMix } else { chosen });
     let has_site = matches!(
@@ -165,13 +171,13 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         );
     let has_domains = matches!(scenario, Scenario::DomainLost | Scenario::DomainMix);
     let witnesses =
-        usize::from(has_domains || plain && dice.chance(25) || scenario == Scenario::CandidateDies);
-    let strict = plain && dice.chance(20)
+        usize::from(has_domains || plain && rng.chance(25) || scenario == Scenario::CandidateDies);
+    let strict = plain && rng.chance(20)
         || scenario == Scenario::ReadersAndDie
-        || scenario == Scenario::DomainMix && dice.chance(30);
-    let for_ever = (plain && !strict && dice.chance(25)).then(|| (dice.below(3), dice.below(3)));
-    let fence_after = if plain && dice.chance(20) { 0 } else { 500 };
-    let start_s = if scenario == Scenario::TailLost || dice.chance(50) {
+        || scenario == Scenario::DomainMix && rng.chance(30);
+    let for_ever = (plain && !strict && rng.chance(25)).then(|| (rng.below(3), rng.below(3)));
+    let fence_after = if plain && rng.chance(20) { 0 } else { 500 };
+    let start_s = if scenario == Scenario::TailLost || rng.chance(50) {
         3
     } else {
         10
@@ -186,9 +192,9 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         u8::from(strict),
         if has_site { site::SETTING } else { "" }
     );
-    let round_trip_ms = has_domains.then(|| [2, 30, 100][dice.below(3)]);
+    let round_trip_ms = has_domains.then(|| [2, 30, 100][rng.below(3)]);
     if let Some(ms) = round_trip_ms {
-        let failback_ms = if scenario == Scenario::DomainMix && dice.chance(30) {
+        let failback_ms = if scenario == Scenario::DomainMix && rng.chance(30) {
             3_000
         } else {
             0
@@ -202,13 +208,13 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         config += &format!(
             " hang={} cooldown={}",
             impairments::HANG_MS,
-            dice.between(0, 2) * 600_000
+            rng.between(0, 2) * 600_000
         );
     }
-    let faults = scenario.told(mode, &mut dice);
-    let told = format!("{scenario:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
+    let faults = scenario.faults_for(mode, &mut rng);
+    let description = format!("{scenario:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
     let mut world = World::new(
-        dice,
+        rng,
         mutation,
         mode,
         if has_domains { domains::SITES.len() } else { 3 },
@@ -218,7 +224,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     if let Some(ms) = round_trip_ms {
         domains::lay_out(&mut world, ms);
     }
-    world.say(|| format!("seed {seed}: {told}"));
+    world.log(|| format!("seed {seed}: {description}"));
     world.net.for_ever = for_ever.filter(|(from, to)| from != to);
     let archives = [
         Mutation::No,
@@ -239,7 +245,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     {
         world.archive = archive::Archive::new(&world, seed, scenario == Scenario::Mix);
     }
-    let state = agreed_long_ago(&world, &config);
+    let state = initial_state(&world, &config);
     machine::begin(&mut world, state, settings_of(&config));
     clients::add(&mut world);
     if has_site {
@@ -249,17 +255,18 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         world.after(at * 1_000, Event::Fault(fault));
     }
     world.after(HEALED_AT, Event::Heal);
-    let everybody = world.net.for_ever.is_none();
+    let is_fully_healed = world.net.for_ever.is_none();
     if world.run_until(HEALED_AT + 1, |_| false) {
-        let mut well = false;
+        let mut recovered = false;
         world.run_until(HEALED_AT + BOUND, |world| {
-            well = oracle::is_well(world, HEALED_AT, everybody) && (!everybody || procedure::is_well(world));
-            well
+            recovered = oracle::has_recovered(world, HEALED_AT, is_fully_healed)
+                && (!is_fully_healed || procedure::has_recovered(world));
+            recovered
         });
-        if well && everybody {
+        if recovered && is_fully_healed {
             archive::check(&mut world);
         }
-        if !well && world.oracle.broken.is_none() {
+        if !recovered && world.oracle.broken.is_none() {
             world.break_promise(format!(
                 "P5: not well {} s after everything was healed",
                 BOUND / 1_000_000
@@ -275,17 +282,17 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         switchovers: world.oracle.switchovers,
         handed_over: world.oracle.handed_over(),
         scheduled: world.oracle.scheduled,
-        taken_out: world.oracle.taken_out,
+        removals: world.oracle.removals,
         upgrades: world.procedures.cutovers,
         phases: std::mem::take(&mut world.procedures.phases),
         paused: world.oracle.paused,
         given_up: world.oracle.gives_up(),
-        told,
+        description,
     }
 }
 
 /// `a` was the primary of epoch 1 on timeline 1, and all standbys followed it.
-fn agreed_long_ago(world: &World, config: &str) -> State {
+fn initial_state(world: &World, config: &str) -> State {
     let mut state = State::default();
     let a = MemberName::from("a");
     let mut acts: Vec<Act> = world

@@ -26,7 +26,7 @@ pub fn boot(world: &mut World, n: usize) {
         return;
     }
     let rebooted = world.now > 400_000;
-    let offset_us = world.dice.ms(1_000, 20_000);
+    let offset_us = world.rng.ms(1_000, 20_000);
     let now = world.now;
     let node = &mut world.nodes[n];
     node.up = true;
@@ -48,7 +48,7 @@ pub fn boot_daemon(world: &mut World, n: usize) {
     let run = world.fresh();
     let now = world.now;
     let voters = world.nodes.len();
-    world.nodes[n].raft.reboot(now, &mut world.dice);
+    world.nodes[n].raft.reboot(now, &mut world.rng);
     let node = &mut world.nodes[n];
     if node.guard.is_none() && !node.witness {
         node.guard = Some(Guard {
@@ -58,7 +58,7 @@ pub fn boot_daemon(world: &mut World, n: usize) {
     }
     let daemon = daemon::new_daemon(world, n, run);
     world.nodes[n].daemon = Some(Box::new(daemon));
-    world.say(|| format!("{n}: daemon starts"));
+    world.log(|| format!("{n}: daemon starts"));
     world.soon(0, 20, Event::RaftTick(n, run));
     world.soon(0, 20, Event::Pass(n, run, true));
     world.soon(0, 20, Event::Lead(n, run, true));
@@ -71,7 +71,7 @@ pub fn boot_daemon(world: &mut World, n: usize) {
 
 /// The machine loses power.
 pub fn crash(world: &mut World, n: usize) {
-    world.say(|| format!("{n}: power is gone"));
+    world.log(|| format!("{n}: power is gone"));
     streams::close_all(world, n);
     forget_promise(world, n);
     let node = &mut world.nodes[n];
@@ -81,13 +81,13 @@ pub fn crash(world: &mut World, n: usize) {
     node.gate = None;
     node.delays.machine_until = 0;
     node.delays.daemon_until = 0;
-    node.pg.crash(true, &mut world.dice);
+    node.pg.crash(true, &mut world.rng);
     node.pg.proc = Proc::Down;
     oracle::note_reach(world);
 }
 
 pub fn crash_daemon(world: &mut World, n: usize) {
-    world.say(|| format!("{n}: daemon dies"));
+    world.log(|| format!("{n}: daemon dies"));
     forget_promise(world, n);
     let node = &mut world.nodes[n];
     node.daemon = None;

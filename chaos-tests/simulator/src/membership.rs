@@ -15,43 +15,43 @@ use matriarch_core::cluster::{Act, State};
 const AGAIN_MS: u64 = 200;
 
 pub fn tag(world: &mut World, n: usize, tagged: bool) {
-    let heard = tagged && world.mutation != Mutation::TagUnheard;
-    world.nodes[n].tag(heard);
+    let is_reported = tagged && world.mutation != Mutation::TagUnheard;
+    world.nodes[n].tag(is_reported);
     let since = &mut world.oracle.tagged_since[n];
     *since = tagged.then(|| since.unwrap_or(world.now));
     world.wake(n);
 }
 
 /// Requests a forced removal, which is refused for the primary.
-pub fn take_out(world: &mut World, n: usize) {
+pub fn remove_member(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
-    operator::order(world, |_, _, state| {
+    operator::propose(world, |_, _, state| {
         let may = !state.is_removed(&member) && state.primacy.last()?.0 != &member;
         may.then_some(Act::RemoveMember { member })
     });
 }
 
 /// Requests the readmission until it is agreed; a member that is still being removed stays.
-pub fn let_in(world: &mut World, n: usize) {
+pub fn readmit(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
     let leaves = |act: &Act| matches!(act, Act::RemoveMember { member: of } if *of == member);
     if !world.agreed().is_removed(&member) && !operator::is_under_way(world, leaves) {
         return;
     }
-    operator::order(world, |_, _, state| {
+    operator::propose(world, |_, _, state| {
         state.is_removed(&member).then_some(Act::Readmit { member })
     });
     world.soon(AGAIN_MS, AGAIN_MS + 1, Event::Fault(Fault::LetIn(n)));
 }
 
 /// A readmitted member joins under another Raft id.
-pub fn join_anew(world: &mut World, n: usize, state: &State) {
+pub fn rejoin_cluster(world: &mut World, n: usize, state: &State) {
     let node = &mut world.nodes[n];
     if state.is_removed(&node.name) || !state.is_retired(node.raft_id()) {
         return;
     }
     node.joined += 1;
-    world.say(|| format!("{n}: joins anew"));
+    world.log(|| format!("{n}: joins anew"));
 }
 
 /// P3: a removed member is no longer listed and serves no stale rows.
@@ -62,7 +62,7 @@ pub fn check_left(world: &mut World) {
         if !agreed.is_removed(&node.name) {
             continue;
         }
-        world.oracle.taken_out += 1;
+        world.oracle.removals += 1;
         if agreed.member(&node.name).is_some() || node.pg.proc != Proc::Down {
             let (pg, member) = (node.pg.proc, agreed.member(&node.name).is_some());
             world.break_promise(format!(
@@ -75,10 +75,10 @@ pub fn check_left(world: &mut World) {
 /// P5: a readmitted member follows the primary.
 pub fn check_joined(world: &mut World) {
     let agreed = world.agreed().clone();
-    let away = |n: &usize| agreed.member(&world.nodes[*n].name).is_none();
-    if let Some(n) = (0..world.nodes.len()).find(away) {
+    let is_absent = |n: &usize| agreed.member(&world.nodes[*n].name).is_none();
+    if let Some(n) = (0..world.nodes.len()).find(is_absent) {
         world.break_promise(format!("P5: {n} was let in in calm and is no member"));
-    } else if !oracle::is_well(world, 0, true) {
+    } else if !oracle::has_recovered(world, 0, true) {
         world.break_promise("P5: not everybody follows after a member was let in in calm".to_owned());
     }
 }

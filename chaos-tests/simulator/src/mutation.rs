@@ -155,11 +155,17 @@ impl Mutation {
 }
 
 /// Treats the first promise that arrives as sufficient proof.
-pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluation, now: Moment) {
+pub fn accept_first_promise(
+    world: &World,
+    n: usize,
+    state: &State,
+    evaluation: &mut Evaluation,
+    now: Moment,
+) {
     let Some(epoch) = state
         .primacy
         .fencing()
-        .filter(|_| judgement.rule == "await-standbys")
+        .filter(|_| evaluation.rule == "await-standbys")
     else {
         return;
     };
@@ -168,14 +174,14 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluati
     };
     let digest = daemon.member_reports.digest(now);
     let holder = state.primacy.last().map(|(holder, _)| holder.clone());
-    let Some(seen) = digest.iter().find(|seen| {
-        seen.report.promise.is_some_and(|promise| promise.epoch == epoch)
-            && Some(seen.report.member()) != holder.as_ref()
+    let Some(aged) = digest.iter().find(|aged| {
+        aged.report.promise.is_some_and(|promise| promise.epoch == epoch)
+            && Some(aged.report.member()) != holder.as_ref()
     }) else {
         return;
     };
-    let member = seen.report.member().clone();
-    let copy = seen.report.info.incarnation;
+    let member = aged.report.member().clone();
+    let copy = aged.report.info.incarnation;
     let members = state
         .members
         .values()
@@ -196,12 +202,15 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluati
         min_wal: None,
         quorum,
     };
-    judgement.verdict = Verdict::Propose(act, "one was heard".to_owned());
+    evaluation.verdict = Verdict::Propose(act, "one was heard".to_owned());
 }
 
 /// Promotes the candidate without further checks once the holder has ended its epoch.
-pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Evaluation) {
-    let begun = state.switchover.as_ref().and_then(|asked| asked.of(state.epoch));
+pub fn promote_anyway(state: &State, ended: bool, evaluation: &mut Evaluation) {
+    let begun = state
+        .switchover
+        .as_ref()
+        .and_then(|switchover| switchover.of(state.epoch));
     if let Some(begun) = begun.filter(|_| ended) {
         let act = Act::Promote {
             member: begun.to.clone(),
@@ -209,7 +218,7 @@ pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Evaluation) {
             timeline: Timeline(state.reserved.0 + 1),
             min_wal: None,
         };
-        judgement.rule = "switchover";
-        judgement.verdict = Verdict::Propose(act, "it was asked for".to_owned());
+        evaluation.rule = "switchover";
+        evaluation.verdict = Verdict::Propose(act, "it was asked for".to_owned());
     }
 }

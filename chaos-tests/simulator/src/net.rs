@@ -18,7 +18,7 @@ pub struct NetworkQuality {
 pub struct Net {
     nodes: usize,
     cut: Vec<bool>,
-    pub weather: NetworkQuality,
+    pub quality: NetworkQuality,
     /// Members that Raft's appends do not reach, while everything else does.
     pub raft_deaf: Vec<bool>,
     /// Raft's messages are exempt from loss and delay.
@@ -45,7 +45,7 @@ pub struct PendingFaults {
     pub promotion: bool,
     pub promotion_cut: bool,
     pub epoch: bool,
-    pub upgrade: Option<(super::upgrade::Step, super::upgrade::Harm)>,
+    pub upgrade: Option<(super::upgrade::Step, super::upgrade::StepFault)>,
 }
 
 impl Net {
@@ -53,7 +53,7 @@ impl Net {
         Self {
             nodes,
             cut: vec![false; nodes * nodes],
-            weather: NetworkQuality::default(),
+            quality: NetworkQuality::default(),
             raft_deaf: vec![false; nodes],
             raft_calm: false,
             starved: vec![false; nodes],
@@ -101,19 +101,19 @@ impl Net {
     }
 
     /// When a message arrives, microseconds from now: not at all, once or twice.
-    pub fn travel(&self, from: usize, to: usize, raft: bool, dice: &mut SeededRng) -> Vec<u64> {
+    pub fn travel(&self, from: usize, to: usize, raft: bool, rng: &mut SeededRng) -> Vec<u64> {
         if from == to {
             return vec![50];
         }
         if raft && self.raft_calm && self.passes(from, to) {
-            return vec![dice.between(150, 800) + self.distance_us(from, to)];
+            return vec![rng.between(150, 800) + self.distance_us(from, to)];
         }
-        if !self.passes(from, to) || dice.chance(self.weather.loss) {
+        if !self.passes(from, to) || rng.chance(self.quality.loss) {
             return Vec::new();
         }
-        let copies = 1 + u64::from(dice.chance(self.weather.twice));
+        let copies = 1 + u64::from(rng.chance(self.quality.twice));
         (0..copies)
-            .map(|_| self.latency(dice) + self.distance_us(from, to))
+            .map(|_| self.latency(rng) + self.distance_us(from, to))
             .collect()
     }
 
@@ -126,12 +126,12 @@ impl Net {
         }
     }
 
-    pub fn latency(&self, dice: &mut SeededRng) -> u64 {
-        let slow = if dice.chance(self.weather.slow) {
-            self.weather.slow_ms
+    pub fn latency(&self, rng: &mut SeededRng) -> u64 {
+        let slow = if rng.chance(self.quality.slow) {
+            self.quality.slow_ms
         } else {
             0
         };
-        dice.between(150, 800) + if slow > 0 { dice.ms(0, slow) } else { 0 }
+        rng.between(150, 800) + if slow > 0 { rng.ms(0, slow) } else { 0 }
     }
 }

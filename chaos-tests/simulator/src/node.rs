@@ -58,7 +58,7 @@ pub struct Job {
 /// The task that reports to one voter.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Line {
-    pub asked: Option<u64>,
+    pub requested_at: Option<u64>,
     pub serial: u64,
     pub urgent: bool,
     /// When its next event is due.
@@ -110,7 +110,7 @@ pub struct Daemon {
     pub lead_due: bool,
     pub proposing: Option<PendingProposal>,
     /// The duty at the last iteration, for the trace.
-    pub owed: String,
+    pub last_duty: String,
 }
 
 /// The guard: it outlives the daemon.

@@ -410,13 +410,13 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredC
     pg.before_promise = pg.upstream.or(pg.before_promise);
     match stage {
         0 => {
-            let us = world.dice.ms(5, 80);
+            let us = world.rng.ms(5, 80);
             return again(world, n, id, us, 1);
         }
         1 => {
             unblock(world, n, false);
             write_conf(world, n, wanted);
-            let us = world.dice.ms(5, 25);
+            let us = world.rng.ms(5, 25);
             return again(world, n, id, us, 2);
         }
         _ => {}
@@ -445,8 +445,8 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredC
         damaged_until: (pg.readable_end() < pg.end()).then_some(pg.end().lsn),
         ..Promise::new(epoch, end)
     };
-    faults::spring_promise(world, n);
-    world.say(|| {
+    faults::trigger_on_promise(world, n);
+    world.log(|| {
         format!(
             "{n}: promises {epoch}, its log ends at {}@{}",
             end.timeline, end.lsn

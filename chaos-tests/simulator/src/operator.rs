@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// No scheduled operation starts later than this after its time: one and a half `loop_wait`, and a proposal.
 const LATE_MS: u64 = 21_000;
 /// By then every leader that can promote a member has received a changed tag.
-const TAG_HEARD_US: u64 = 11_500_000;
+const TAG_KNOWN_US: u64 = 11_500_000;
 /// Interval at which an operator retries.
 const AGAIN_MS: u64 = 200;
 
@@ -34,7 +34,7 @@ fn iso(ms: u64) -> String {
 }
 
 /// Proposes the decided change; it is rejected if another change is committed first.
-pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>) -> Option<Act>) {
+pub fn propose(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>) -> Option<Act>) {
     let leader = FaultTarget::Leader.node(world);
     let node = &world.nodes[leader];
     let Some(term) = node.raft.lead(world.now, true).filter(|_| node.daemon.is_some()) else {
@@ -45,7 +45,7 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
         return;
     };
     let rule = match &act {
-        Act::RequestSwitchover(asked) => asked.word(),
+        Act::RequestSwitchover(switchover) => switchover.word(),
         Act::RemoveMember { .. } => "member-remove",
         Act::Readmit { .. } => "member-add",
         Act::Procedure { record, .. } => procedure::kind(&record.work),
@@ -120,25 +120,24 @@ pub fn failover(world: &mut World, to: FaultTarget, accept_data_loss: bool) {
 }
 
 /// Sends a request to one node, as soon as its daemon runs.
-pub fn order_node(world: &mut World, who: FaultTarget, order: NodeRequest) {
+pub fn request_of_node(world: &mut World, who: FaultTarget, request: NodeRequest) {
     let n = who.node(world);
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
-        world.after(1_000, Event::Ordered(n, run, order));
+        world.after(1_000, Event::Requested(n, run, request));
     }
 }
 
 pub fn unschedule(world: &mut World) {
-    order(world, |_, _, state| {
-        let asked = state.switchover.as_ref()?;
-        asked
-            .under_way
-            .is_none()
-            .then_some(Act::CancelSwitchover { asked: asked.asked })
+    propose(world, |_, _, state| {
+        let switchover = state.switchover.as_ref()?;
+        switchover.under_way.is_none().then_some(Act::CancelSwitchover {
+            asked: switchover.asked,
+        })
     });
 }
 
 /// Evaluates a function on the leader's view.
-pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T) -> Option<T> {
+pub fn evaluate<T>(world: &World, leader: usize, evaluate: impl FnOnce(&View<'_>) -> T) -> Option<T> {
     let node = &world.nodes[leader];
     let agreed = Agreed {
         state: &node.state,
@@ -148,7 +147,7 @@ pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T
     node.daemon
         .as_ref()?
         .member_reports
-        .look(&agreed, world.moment(leader), world.now / 1_000, judge)
+        .look(&agreed, world.moment(leader), world.now / 1_000, evaluate)
 }
 
 /// A step of a major upgrade reaches the leader.
@@ -158,9 +157,9 @@ pub fn upgrade(world: &mut World, step: &UpgradeRequest) {
 
 /// A request that concerns a procedure reaches the leader.
 pub fn request(world: &mut World, decide: impl FnOnce(&View<'_>) -> Result<Proposal, Refusal>) {
-    order(world, |world, leader, _| {
-        let decided = judge(world, leader, decide)?;
-        world.say(|| {
+    propose(world, |world, leader, _| {
+        let decided = evaluate(world, leader, decide)?;
+        world.log(|| {
             format!(
                 "{leader}: request: {:?}",
                 decided.as_ref().map(|proposal| &proposal.reason)
@@ -171,17 +170,17 @@ pub fn request(world: &mut World, decide: impl FnOnce(&View<'_>) -> Result<Propo
 }
 
 fn ask(world: &mut World, wanted: SwitchoverRequest) {
-    order(world, |world, leader, _| {
-        let judged = judge(world, leader, |view| {
+    propose(world, |world, leader, _| {
+        let decision = evaluate(world, leader, |view| {
             matriarch_core::leader::switchover::check_request(view, &wanted)
         })?;
-        match judged {
-            Ok(asked) => {
+        match decision {
+            Ok(switchover) => {
                 world.oracle.switchovers += 1;
-                Some(Act::RequestSwitchover(asked))
+                Some(Act::RequestSwitchover(switchover))
             }
             Err(refused) => {
-                world.say(|| format!("{leader}: refuses {wanted:?}: {}", refused.message));
+                world.log(|| format!("{leader}: refuses {wanted:?}: {}", refused.message));
                 None
             }
         }
@@ -189,7 +188,7 @@ fn ask(world: &mut World, wanted: SwitchoverRequest) {
 }
 
 fn configure(world: &mut World, paused: bool, ttl_ms: Option<u64>) {
-    order(world, |_, _, state| {
+    propose(world, |_, _, state| {
         if paused && !state.pause.is_on() {
             admit(state, Activity::Pause, None).ok()?;
         }
@@ -231,8 +230,11 @@ pub fn is_under_way(world: &World, act: impl Fn(&Act) -> bool) -> bool {
 
 /// P5: every operator's request has ended, and the cluster serves clients.
 pub fn check_settled(world: &mut World) {
-    if let Some(asked) = &world.agreed().switchover {
-        let what = format!("P5: a {} asked for in calm is not over: {asked:?}", asked.word());
+    if let Some(switchover) = &world.agreed().switchover {
+        let what = format!(
+            "P5: a {} asked for in calm is not over: {switchover:?}",
+            switchover.word()
+        );
         return world.break_promise(what);
     }
     if world.oracle.gate_answer_at + 1_000_000 < world.now {
@@ -241,7 +243,7 @@ pub fn check_settled(world: &mut World) {
 }
 
 /// P7: during a pause, a server is started, stopped, rewound or cloned only at an operator's request.
-pub fn check_hands_off(world: &mut World, n: usize, what: &str) {
+pub fn check_not_paused(world: &mut World, n: usize, what: &str) {
     let node = &world.nodes[n];
     if node.state.pause.is_on() && node.excused.is_none() {
         world.break_promise(format!("P7: {n} {what} in a pause"));
@@ -254,31 +256,34 @@ pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Comm
         command.act,
         Act::Promote { .. } | Act::Restart { .. } | Act::Fence { .. } | Act::Elect { .. }
     );
-    let ordered = before
+    let is_requested = before
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.under_way.is_some());
+        .is_some_and(|switchover| switchover.under_way.is_some());
     let under_way = before.primacy.fencing().is_some()
         || ["restart-requested", "standby-cluster"].contains(&command.rule.as_str());
-    if moves && before.pause.is_on() && !ordered && !under_way {
+    if moves && before.pause.is_on() && !is_requested && !under_way {
         world.break_promise(format!("P7: {n} applied {:?} in a pause", command.act));
     }
 }
 
 /// Checks a command against the operators' requests when it is first applied.
-pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Command) {
+pub fn check_requested(world: &mut World, n: usize, before: &State, command: &Command) {
     if world.agreed().revision != before.revision {
         return;
     }
     match &command.act {
         Act::BeginSwitchover { .. } => check_begun(world, n, before),
         Act::Promote { member, epoch, .. } | Act::Elect { member, epoch, .. } => {
-            let lossy = before.switchover.as_ref().is_some_and(|asked| asked.accept_loss);
+            let lossy = before
+                .switchover
+                .as_ref()
+                .is_some_and(|switchover| switchover.accept_loss);
             if lossy && command.rule == "manual-failover" {
                 world.oracle.may_lose(*epoch);
             }
             let to = place(before, member);
-            let tagged = world.oracle.tagged_since[to].is_some_and(|since| world.now > since + TAG_HEARD_US);
+            let tagged = world.oracle.tagged_since[to].is_some_and(|since| world.now > since + TAG_KNOWN_US);
             if tagged {
                 world.break_promise(format!(
                     "P3: {n} makes {to} primary, which is never to be promoted"
@@ -295,7 +300,10 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
 /// P5: a scheduled operation starts at its time. P7: it does not start during a pause.
 fn check_begun(world: &mut World, n: usize, before: &State) {
     world.oracle.scheduled += 1;
-    let at = before.switchover.as_ref().and_then(|asked| asked.at.as_ref());
+    let at = before
+        .switchover
+        .as_ref()
+        .and_then(|switchover| switchover.at.as_ref());
     let (at_ms, now_ms) = (at.map_or(0, |at| at.ms), world.now / 1_000);
     if now_ms < at_ms || now_ms > at_ms + LATE_MS {
         world.break_promise(format!(

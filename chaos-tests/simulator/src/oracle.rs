@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 pub struct Oracle {
     pub broken: Option<String>,
     /// Records that were acknowledged to a client, or were readable at an open gate, and in which epoch.
-    must: BTreeMap<u64, Epoch>,
+    must_survive: BTreeMap<u64, Epoch>,
     /// Gates that opened: epoch, node, all of its WAL records.
     served: Vec<(Epoch, usize, HashSet<u64>)>,
     /// How each epoch began: the rule, and whether commits waited for standbys before it.
@@ -21,13 +21,13 @@ pub struct Oracle {
     /// A node and its postmaster, for a later comparison.
     pub marked: Option<(usize, u64)>,
     pub scheduled: u64,
-    pub taken_out: u64,
+    pub removals: u64,
     postmasters: BTreeMap<Epoch, (usize, u64)>,
     timelines: BTreeMap<u32, usize>,
     /// Since when a node has been unable to reach a majority.
     cut_since: Vec<Option<u64>>,
     /// Machines that were stalled: no time limit applies to their responses.
-    pub stood_still: Vec<bool>,
+    pub was_stalled: Vec<bool>,
     longest_ttl_ms: u64,
     /// The newest revision, and whether commits waited for standbys in it.
     newest: (Revision, bool),
@@ -45,18 +45,18 @@ impl Oracle {
     pub fn new(nodes: usize) -> Self {
         Self {
             broken: None,
-            must: BTreeMap::new(),
+            must_survive: BTreeMap::new(),
             served: Vec::new(),
             epochs: BTreeMap::new(),
             lossy: BTreeSet::new(),
             tagged_since: vec![None; nodes],
             marked: None,
             scheduled: 0,
-            taken_out: 0,
+            removals: 0,
             postmasters: BTreeMap::new(),
             timelines: BTreeMap::new(),
             cut_since: vec![None; nodes],
-            stood_still: vec![false; nodes],
+            was_stalled: vec![false; nodes],
             longest_ttl_ms: 0,
             newest: (Revision(0), false),
             acknowledged: 0,
@@ -70,9 +70,9 @@ impl Oracle {
 
     /// Epochs that began at an operator's request.
     pub fn handed_over(&self) -> u64 {
-        let by_order =
+        let by_request =
             |(rule, _): &&(String, bool)| ["switchover", "manual-failover"].contains(&rule.as_str());
-        self.epochs.values().filter(by_order).count() as u64
+        self.epochs.values().filter(by_request).count() as u64
     }
 
     /// Whether a failover with accepted data loss took place.
@@ -87,13 +87,13 @@ impl Oracle {
 
     /// The records that clients know of.
     pub fn known(&self) -> Vec<u64> {
-        self.must.keys().copied().collect()
+        self.must_survive.keys().copied().collect()
     }
 
     /// A loss that no reachable member can show: only these records must survive.
     pub fn excuse_all_but(&mut self, log: &[super::postgres::Record]) {
         let left: HashSet<u64> = log.iter().map(|record| record.id).collect();
-        self.must.retain(|id, _| left.contains(id));
+        self.must_survive.retain(|id, _| left.contains(id));
     }
 
     pub fn learn(&mut self, state: &State) {
@@ -167,14 +167,14 @@ pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
     let bounded = world.oracle.bounded_since;
     let since = world.oracle.cut_since[n].and_then(|since| Some(since.max(bounded?)));
     if let Some(since) = since.filter(|since| world.now > since + allowed)
-        && !world.oracle.stood_still[n]
+        && !world.oracle.was_stalled[n]
     {
         let ms = (world.now - since) / 1_000;
         world.break_promise(format!("P4: {n} acknowledges {ms} ms after it lost the majority"));
     }
     let later = world.oracle.served.iter().find(|(of, _, log)| {
         // No time limit applies to a stalled machine, and no promise was requested.
-        let excused = world.oracle.lossy.contains(of) && world.oracle.stood_still[n];
+        let excused = world.oracle.lossy.contains(of) && world.oracle.was_stalled[n];
         *of > epoch && !log.contains(&id) && !excused
     });
     if let Some((of, by, _)) = later {
@@ -183,13 +183,13 @@ pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
             "P1/P2: {n} acknowledges {id} of epoch {epoch}, which {by}, serving in epoch {of}, does not have"
         ));
     }
-    world.oracle.must.entry(id).or_insert(epoch);
+    world.oracle.must_survive.entry(id).or_insert(epoch);
 }
 
 /// A gate opens for clients.
 pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
     world.oracle.gates += 1;
-    world.say(|| format!("{n}: gate opens in epoch {epoch}"));
+    world.log(|| format!("{n}: gate opens in epoch {epoch}"));
     let log: HashSet<u64> = world.nodes[n].pg.log.iter().map(|record| record.id).collect();
     let rule = world
         .oracle
@@ -223,7 +223,7 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
         ));
     }
     // An old primary that wakes up may open its gate until its lease ends: it lacks what came later.
-    let known = world.oracle.must.iter().filter(|(_, of)| **of <= epoch);
+    let known = world.oracle.must_survive.iter().filter(|(_, of)| **of <= epoch);
     let lost: Vec<u64> = known.map(|(id, _)| *id).filter(|id| !log.contains(id)).collect();
     // A standby cluster discards WAL on this claim.
     let vouched = world.nodes[n]
@@ -242,7 +242,7 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
         ));
     }
     if may_lose {
-        world.oracle.must.retain(|id, _| log.contains(id));
+        world.oracle.must_survive.retain(|id, _| log.contains(id));
     } else if !lost.is_empty() {
         world.break_promise(format!(
             "P2: {n} serves in epoch {epoch} ({rule}) without {} records that clients know of, e.g. {:?}",
@@ -253,7 +253,7 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
     if world.nodes[n].state.sync.is_on() {
         let base = world.nodes[n].pg.base;
         for record in &world.nodes[n].pg.log[..base] {
-            world.oracle.must.entry(record.id).or_insert(epoch);
+            world.oracle.must_survive.entry(record.id).or_insert(epoch);
         }
     }
     world.oracle.served.push((epoch, n, log));
@@ -291,7 +291,7 @@ pub fn note_reach(world: &mut World) {
 }
 
 /// Whether the cluster serves again as it should after everything was healed.
-pub fn is_well(world: &World, healed_at: u64, everybody: bool) -> bool {
+pub fn has_recovered(world: &World, healed_at: u64, is_fully_healed: bool) -> bool {
     let served = world.oracle.gate_answer_at > healed_at + 1_500_000
         && world.oracle.gate_answer_at + 1_000_000 > world.now;
     let Some(primary) = (0..world.nodes.len()).find(|n| world.nodes[*n].gate.is_some()) else {
@@ -302,6 +302,6 @@ pub fn is_well(world: &World, healed_at: u64, everybody: bool) -> bool {
         stream.is_some_and(|stream| stream.from == primary)
     };
     served
-        && (!everybody
+        && (!is_fully_healed
             || (0..world.nodes.len()).all(|n| n == primary || world.nodes[n].witness || follows(n)))
 }

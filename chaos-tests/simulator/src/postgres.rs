@@ -201,12 +201,12 @@ impl Pg {
     }
 
     /// The processes have exited. Unflushed WAL may be lost; after a power failure, all of it is.
-    pub fn crash(&mut self, power: bool, dice: &mut SeededRng) {
+    pub fn crash(&mut self, power: bool, rng: &mut SeededRng) {
         self.drop_damaged();
         let kept = if power {
             self.flushed
         } else {
-            self.flushed + dice.below(self.log.len() - self.flushed + 1)
+            self.flushed + rng.below(self.log.len() - self.flushed + 1)
         };
         self.log.truncate(kept);
         self.flushed = self.log.len();

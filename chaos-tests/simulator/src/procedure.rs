@@ -103,11 +103,11 @@ impl Disturbance {
 }
 
 impl Case {
-    pub(super) fn random(dice: &mut SeededRng) -> Self {
-        let (script, all) = (Script::ALL[dice.below(Script::ALL.len())], Disturbance::all());
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
+        let (script, all) = (Script::ALL[rng.below(Script::ALL.len())], Disturbance::all());
         Self {
             script,
-            at: Some((dice.below(10), all[dice.below(all.len())])),
+            at: Some((rng.below(10), all[rng.below(all.len())])),
         }
     }
 }
@@ -227,7 +227,7 @@ fn has_no_rollback(world: &World) -> bool {
 }
 
 /// P5: every procedure has ended or waits for an operator, and no target instance is left without an upgrade.
-pub fn is_well(world: &World) -> bool {
+pub fn has_recovered(world: &World) -> bool {
     let state = world.agreed();
     let waits = |procedure: &Procedure| matches!(&procedure.work, Work::Upgrade(upgrade) if upgrade.phase == UpgradePhase::Ready || has_no_rollback(world));
     let is_clean = state.upgrade().is_some() || world.nodes.iter().all(|node| node.target.is_none());
@@ -278,7 +278,7 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
     let Some((_, disturbance)) = world.procedures.trap.take_if(|(at, _)| *at <= index) else {
         return;
     };
-    let ms = [60, 700, 4_000][world.dice.below(3)];
+    let ms = [60, 700, 4_000][world.rng.below(3)];
     let fault = match disturbance {
         Disturbance::Crash(n) => Fault::CrashNode(FaultTarget::Node(n), ms),
         Disturbance::KillDaemon(n) => Fault::CrashDaemon(FaultTarget::Node(n), ms),
@@ -297,7 +297,10 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
 /// What must not overlap, stated without the product's table: at most one thing stops or moves the primary.
 fn overlap(state: &State) -> Option<String> {
     let mut moving = Vec::new();
-    let mut has_switchover = state.switchover.as_ref().is_some_and(|asked| !asked.failover);
+    let mut has_switchover = state
+        .switchover
+        .as_ref()
+        .is_some_and(|switchover| !switchover.failover);
     for procedure in state.running() {
         match &procedure.work {
             Work::Upgrade(upgrade)

@@ -25,13 +25,13 @@ pub struct Entry {
 /// A message between voters.
 #[derive(Clone, Debug)]
 pub enum RaftMessage {
-    Ask {
+    RequestVote {
         pre: bool,
         forced: bool,
         term: u64,
         last: (u64, usize),
     },
-    Say {
+    VoteResponse {
         pre: bool,
         term: u64,
         granted: bool,
@@ -92,7 +92,7 @@ pub struct Raft {
     role: Role,
     pub leader: Option<usize>,
     /// When the last message from a leader arrived.
-    pub heard: u64,
+    pub last_contact: u64,
     deadline: u64,
 }
 
@@ -110,18 +110,18 @@ impl Raft {
             applied: 0,
             role: Role::Follower,
             leader: None,
-            heard: 0,
+            last_contact: 0,
             deadline: 0,
         }
     }
 
     /// Keeps the persistent state: term, vote, log, and the state machine.
-    pub fn reboot(&mut self, now: u64, dice: &mut SeededRng) {
+    pub fn reboot(&mut self, now: u64, rng: &mut SeededRng) {
         self.role = Role::Follower;
         self.leader = None;
-        self.heard = 0;
+        self.last_contact = 0;
         self.commit = self.applied;
-        self.deadline = now + dice.between(ELECTION_MIN, ELECTION_MAX);
+        self.deadline = now + rng.between(ELECTION_MIN, ELECTION_MAX);
     }
 
     pub fn majority(&self) -> usize {
@@ -146,9 +146,9 @@ impl Raft {
         let Role::Leader(lead) = &self.role else {
             return None;
         };
-        let mut heard: Vec<u64> = self.others().map(|peer| lead.fresh[peer]).collect();
-        heard.sort_unstable_by(|a, b| b.cmp(a));
-        let quorum_at = heard
+        let mut last_contact: Vec<u64> = self.others().map(|peer| lead.fresh[peer]).collect();
+        last_contact.sort_unstable_by(|a, b| b.cmp(a));
+        let quorum_at = last_contact
             .get(self.majority().saturating_sub(2))
             .copied()
             .unwrap_or(now);
@@ -201,7 +201,7 @@ impl Raft {
         vec![(to, RaftMessage::TimeoutNow { term: self.term })]
     }
 
-    pub fn tick(&mut self, now: u64, dice: &mut SeededRng) -> Out {
+    pub fn tick(&mut self, now: u64, rng: &mut SeededRng) -> Out {
         if let Role::Leader(lead) = &mut self.role {
             if now < lead.beat_at {
                 return Out::new();
@@ -212,11 +212,11 @@ impl Raft {
         if now < self.deadline {
             return Out::new();
         }
-        self.stand(true, false, now, dice)
+        self.campaign(true, false, now, rng)
     }
 
-    fn stand(&mut self, pre: bool, forced: bool, now: u64, dice: &mut SeededRng) -> Out {
-        self.deadline = now + dice.between(ELECTION_MIN, ELECTION_MAX);
+    fn campaign(&mut self, pre: bool, forced: bool, now: u64, rng: &mut SeededRng) -> Out {
+        self.deadline = now + rng.between(ELECTION_MIN, ELECTION_MAX);
         let mut votes = vec![false; self.voters];
         votes[self.me] = true;
         if !pre {
@@ -231,7 +231,7 @@ impl Raft {
             .map(|peer| {
                 (
                     peer,
-                    RaftMessage::Ask {
+                    RaftMessage::RequestVote {
                         pre,
                         forced,
                         term,
@@ -251,7 +251,7 @@ impl Raft {
                 let next = lead.next[peer];
                 let before = (if next == 0 { 0 } else { self.log[next - 1].term }, next);
                 let until = self.log.len().min(next + BATCH);
-                let word = RaftMessage::Append {
+                let message = RaftMessage::Append {
                     term: self.term,
                     before,
                     entries: self.log[next..until].to_vec(),
@@ -259,7 +259,7 @@ impl Raft {
                     round: lead.round,
                     sent: now,
                 };
-                (peer, word)
+                (peer, message)
             })
             .collect()
     }
@@ -286,15 +286,17 @@ impl Raft {
         }
     }
 
-    pub fn hear(&mut self, from: usize, word: RaftMessage, now: u64, dice: &mut SeededRng) -> Out {
-        match word {
-            RaftMessage::Ask {
+    pub fn receive(&mut self, from: usize, message: RaftMessage, now: u64, rng: &mut SeededRng) -> Out {
+        match message {
+            RaftMessage::RequestVote {
                 pre,
                 forced,
                 term,
                 last,
-            } => self.asked(from, (pre, forced), term, last, now, dice),
-            RaftMessage::Say { pre, term, granted } => self.said(from, pre, term, granted, now, dice),
+            } => self.on_vote_request(from, (pre, forced), term, last, now, rng),
+            RaftMessage::VoteResponse { pre, term, granted } => {
+                self.on_vote_response(from, pre, term, granted, now, rng)
+            }
             RaftMessage::Append {
                 term,
                 before,
@@ -303,7 +305,7 @@ impl Raft {
                 round,
                 sent,
             } => {
-                let level = self.append(from, term, before, entries, commit, now, dice);
+                let level = self.append(from, term, before, entries, commit, now, rng);
                 level.map_or_else(Out::new, |level| {
                     let term = self.term;
                     vec![(
@@ -327,47 +329,47 @@ impl Raft {
                 Out::new()
             }
             RaftMessage::TimeoutNow { term } if term == self.term && !self.believes_to_lead() => {
-                self.stand(false, true, now, dice)
+                self.campaign(false, true, now, rng)
             }
             RaftMessage::TimeoutNow { .. } => Out::new(),
         }
     }
 
-    fn asked(
+    fn on_vote_request(
         &mut self,
         from: usize,
         (pre, forced): (bool, bool),
         term: u64,
         last: (u64, usize),
         now: u64,
-        dice: &mut SeededRng,
+        rng: &mut SeededRng,
     ) -> Out {
-        let sticks = !forced
+        let has_leader = !forced
             && (self.believes_to_lead() && self.lead(now, true).is_some()
-                || self.leader.is_some() && now < self.heard + ELECTION_MIN);
-        let mut granted = !sticks && term >= self.term && last >= self.last();
-        if !pre && !sticks {
+                || self.leader.is_some() && now < self.last_contact + ELECTION_MIN);
+        let mut granted = !has_leader && term >= self.term && last >= self.last();
+        if !pre && !has_leader {
             if term > self.term {
                 self.follow(term);
             }
             granted = granted && term == self.term && self.voted.is_none_or(|voted| voted == from);
             if granted {
                 self.voted = Some(from);
-                self.deadline = now + dice.between(ELECTION_MIN, ELECTION_MAX);
+                self.deadline = now + rng.between(ELECTION_MIN, ELECTION_MAX);
             }
         }
         let term = if pre && granted { term } else { self.term };
-        vec![(from, RaftMessage::Say { pre, term, granted })]
+        vec![(from, RaftMessage::VoteResponse { pre, term, granted })]
     }
 
-    fn said(
+    fn on_vote_response(
         &mut self,
         from: usize,
         pre: bool,
         term: u64,
         granted: bool,
         now: u64,
-        dice: &mut SeededRng,
+        rng: &mut SeededRng,
     ) -> Out {
         if !granted && term > self.term {
             self.follow(term);
@@ -375,14 +377,14 @@ impl Raft {
         }
         let right_term = term == self.term + u64::from(pre);
         let Role::Candidate {
-            pre: stands_pre,
+            pre: is_pre_vote,
             votes,
             forced,
         } = &mut self.role
         else {
             return Out::new();
         };
-        if *stands_pre != pre || !granted || !right_term {
+        if *is_pre_vote != pre || !granted || !right_term {
             return Out::new();
         }
         votes[from] = true;
@@ -391,7 +393,7 @@ impl Raft {
         }
         if pre {
             let forced = *forced;
-            return self.stand(false, forced, now, dice);
+            return self.campaign(false, forced, now, rng);
         }
         let entry = Entry {
             term: self.term,
@@ -423,15 +425,15 @@ impl Raft {
         entries: Vec<Entry>,
         commit: usize,
         now: u64,
-        dice: &mut SeededRng,
+        rng: &mut SeededRng,
     ) -> Option<Result<usize, usize>> {
         if term < self.term {
             return Some(Err(self.log.len()));
         }
         self.follow(term);
         self.leader = Some(from);
-        self.heard = now;
-        self.deadline = now + dice.between(ELECTION_MIN, ELECTION_MAX);
+        self.last_contact = now;
+        self.deadline = now + rng.between(ELECTION_MIN, ELECTION_MAX);
         let (before_term, at) = before;
         if at > self.log.len() || at > 0 && self.log[at - 1].term != before_term {
             return Some(Err(self.commit.min(at)));

@@ -27,7 +27,7 @@ pub fn send_at_once(world: &mut World, n: usize) {
     for to in 0..world.nodes.len() {
         let Some(daemon) = world.daemon(n) else { return };
         daemon.lines[to].urgent = true;
-        if daemon.lines[to].asked.is_none() {
+        if daemon.lines[to].requested_at.is_none() {
             line_at(world, n, to, 0);
         }
     }
@@ -40,12 +40,15 @@ pub fn send(world: &mut World, n: usize, to: usize) {
     if line.pending > now_us {
         return;
     }
-    if let Some(asked) = line.asked.filter(|asked| now_us < asked + ASK_DEADLINE) {
-        line_at(world, n, to, asked + ASK_DEADLINE - now_us);
+    if let Some(requested_at) = line
+        .requested_at
+        .filter(|requested_at| now_us < requested_at + ASK_DEADLINE)
+    {
+        line_at(world, n, to, requested_at + ASK_DEADLINE - now_us);
         return;
     }
     if now.since(daemon.loop_at) < daemon.lease.patience_ms() {
-        line.asked = Some(now_us);
+        line.requested_at = Some(now_us);
         line.serial += 1;
         line.urgent = false;
         let serial = line.serial;
@@ -132,9 +135,9 @@ pub fn grant_confirmed(world: &mut World, n: usize) {
     }
 }
 
-fn grant(world: &mut World, n: usize, asker: usize, epoch: Epoch) -> Option<LeaseGrant> {
+fn grant(world: &mut World, n: usize, requester: usize, epoch: Epoch) -> Option<LeaseGrant> {
     let now = world.moment(n);
-    let name = world.nodes[asker].name.clone();
+    let name = world.nodes[requester].name.clone();
     let node = &world.nodes[n];
     if world.mutation == Mutation::AnyEpochLeased {
         return Some(LeaseGrant {
@@ -171,7 +174,7 @@ pub fn replied(world: &mut World, from: usize, n: usize, answer: Option<Box<Repo
     let Some(daemon) = world.daemon(n) else { return };
     let line = &mut daemon.lines[from];
     // The request has timed out; a later response is discarded.
-    if line.serial != serial || line.asked.take().is_none() {
+    if line.serial != serial || line.requested_at.take().is_none() {
         return;
     }
     let us = if line.urgent { 0 } else { interval };

@@ -45,7 +45,7 @@ pub struct RunningJob {
 
 /// The operator's next request, in the restore that the script has started.
 pub fn operate(world: &mut World, own: Option<&Restore>, mode: RestoreMode, rolls_back: bool) {
-    let order = match own {
+    let next = match own {
         None => {
             let log = &world.nodes[FaultTarget::Primary.node(world)].pg.log;
             let Some(record) = log.get(log.len() / 2) else {
@@ -63,11 +63,11 @@ pub fn operate(world: &mut World, own: Option<&Restore>, mode: RestoreMode, roll
             _ => return,
         },
     };
-    request(world, &order);
+    request(world, &next);
 }
 
-pub fn request(world: &mut World, order: &BackupRequest) {
-    operator::request(world, |view| backup::request(view, order));
+pub fn request(world: &mut World, backup_request: &BackupRequest) {
+    operator::request(world, |view| backup::request(view, backup_request));
 }
 
 /// Starts and ends the node's jobs. As in the daemon, a job is void when the required job changes or the daemon ends, and an error is
@@ -88,7 +88,7 @@ pub fn work(world: &mut World, n: usize) {
         let mut running = known.unwrap_or_else(|| RunningJob {
             job,
             run,
-            due: world.now + world.dice.ms(0, JOB_MS),
+            due: world.now + world.rng.ms(0, JOB_MS),
             progress: MemberProgress::default(),
         });
         if world.now >= running.due && !running.progress.is_done && running.progress.error.is_none() {
@@ -101,13 +101,13 @@ pub fn work(world: &mut World, n: usize) {
 fn complete(world: &mut World, n: usize, job: &Job) -> MemberProgress {
     let mut progress = MemberProgress::default();
     if std::mem::take(&mut world.repository.fails_next_job) {
-        world.say(|| format!("the job of {n} fails: {job:?}"));
+        world.log(|| format!("the job of {n} fails: {job:?}"));
         progress.error = Some(Failure::Transient("the repository is unreachable".to_owned()));
         return progress;
     }
     match job {
         Job::Archive(..) => progress.position = Some(archive(world, n)),
-        Job::Copy(order) => progress.copy = copy(world, n, order),
+        Job::Copy(spec) => progress.copy = copy(world, n, spec),
         _ => {}
     }
     progress.is_done = progress.copy.is_some() || !matches!(job, Job::Copy(_));
@@ -122,10 +122,10 @@ fn archive(world: &mut World, n: usize) -> Lsn {
     end.lsn
 }
 
-fn copy(world: &mut World, n: usize, order: &CopyOrder) -> Option<RestoredCopy> {
-    let (name, reserved, id) = (order.id.to_string(), order.attempt.reserved?, world.fresh());
+fn copy(world: &mut World, n: usize, spec: &CopyOrder) -> Option<RestoredCopy> {
+    let (name, reserved, id) = (spec.id.to_string(), spec.attempt.reserved?, world.fresh());
     let node = &mut world.nodes[n];
-    if order.plan.mode == RestoreMode::InPlace && node.pg.present {
+    if spec.plan.mode == RestoreMode::InPlace && node.pg.present {
         return None;
     }
     if node
@@ -133,8 +133,8 @@ fn copy(world: &mut World, n: usize, order: &CopyOrder) -> Option<RestoredCopy> 
         .get(&name)
         .is_none_or(|copy| copy.timeline() != reserved)
     {
-        let mut pg = world.repository.timelines.get(&order.attempt.source.0)?.clone();
-        if let RecoveryTarget::Lsn(target) = order.plan.target {
+        let mut pg = world.repository.timelines.get(&spec.attempt.source.0)?.clone();
+        if let RecoveryTarget::Lsn(target) = spec.plan.target {
             pg.log.retain(|record| record.end <= target.0);
         }
         let parent = pg.timeline().0;

@@ -115,7 +115,7 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    const TOLD: [Self; 35] = [
+    const LISTED: [Self; 35] = [
         Self::CutAndHung,
         Self::LeaderDeaf,
         Self::LeaderLost,
@@ -173,31 +173,31 @@ impl Scenario {
 
     /// The scenario with this name.
     pub fn named(name: &str) -> Option<Self> {
-        let all = Self::TOLD.into_iter().chain(Self::OTHERS);
+        let all = Self::LISTED.into_iter().chain(Self::OTHERS);
         all.into_iter()
             .find(|scenario| format!("{scenario:?}").eq_ignore_ascii_case(name))
     }
 
     /// The names of all scenarios.
     pub fn names() -> String {
-        let all = Self::OTHERS.into_iter().chain(Self::TOLD);
+        let all = Self::OTHERS.into_iter().chain(Self::LISTED);
         all.map(|scenario| format!("{scenario:?}"))
             .collect::<Vec<_>>()
             .join(", ")
     }
 
     /// The scenario that exposes a mutation, and the mode in which it runs.
-    pub fn against(mutation: Mutation, dice: &mut SeededRng) -> (Self, SyncMode) {
+    pub fn against(mutation: Mutation, rng: &mut SeededRng) -> (Self, SyncMode) {
         let sync = SyncMode::Quorum;
         let off = SyncMode::Off;
         match mutation {
             Mutation::No => {
-                let scenario = if dice.chance(55) {
+                let scenario = if rng.chance(55) {
                     Self::Mix
                 } else {
-                    Self::TOLD[dice.below(Self::TOLD.len())]
+                    Self::LISTED[rng.below(Self::LISTED.len())]
                 };
-                let mode = [SyncMode::Off, SyncMode::On, SyncMode::Quorum, SyncMode::Quorum][dice.below(4)];
+                let mode = [SyncMode::Off, SyncMode::On, SyncMode::Quorum, SyncMode::Quorum][rng.below(4)];
                 (scenario, mode)
             }
             Mutation::ArchiveNotInherited | Mutation::ArchiveUnretained => (Self::OneBehind, sync),
@@ -243,51 +243,51 @@ impl Scenario {
             Mutation::SitesIgnored => (Self::DomainLost, sync),
             Mutation::ElectedAlone => (Self::CandidateDies, sync),
             Mutation::SiteWithoutQuorum => (Self::SitePromoted, sync),
-            Mutation::InheritedWalIgnored => (Self::SiteBehind, [off, sync][dice.below(2)]),
+            Mutation::InheritedWalIgnored => (Self::SiteBehind, [off, sync][rng.below(2)]),
             Mutation::LeaverStays => (Self::TakenOut, sync),
         }
     }
 
     /// The faults and when they happen, milliseconds.
-    pub fn told(self, mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+    pub fn faults_for(self, mode: SyncMode, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
         use Fault as F;
         use FaultTarget::{Leader, Primary, Third};
-        let t = dice.between(7_500, 8_500);
+        let t = rng.between(7_500, 8_500);
         let long = 9_000;
         match self {
-            Self::Mix => mix(mode, dice),
-            Self::Impaired => super::impairments::single(mode, dice),
+            Self::Mix => mix(mode, rng),
+            Self::Impaired => super::impairments::single(mode, rng),
             Self::ImpairedMix => {
-                let count = dice.between(0, 5);
+                let count = rng.between(0, 5);
                 let others = (0..count)
-                    .map(|_| (dice.between(3_000, 17_000), any(mode, dice)))
+                    .map(|_| (rng.between(3_000, 17_000), any(mode, rng)))
                     .collect();
                 [
                     others,
-                    super::impairments::several(dice),
-                    vec![(dice.between(3_000, 16_000), order(dice))],
+                    super::impairments::several(rng),
+                    vec![(rng.between(3_000, 16_000), random_request(rng))],
                 ]
                 .concat()
             }
-            Self::DomainLost => [lose_site(t, long, dice), vec![(t + 6_000, F::Settled)]].concat(),
+            Self::DomainLost => [lose_site(t, long, rng), vec![(t + 6_000, F::Settled)]].concat(),
             Self::DomainMix => [
-                lose_site(dice.between(3_000, 14_000), dice.between(200, 6_000), dice),
-                mix(mode, dice),
+                lose_site(rng.between(3_000, 14_000), rng.between(200, 6_000), rng),
+                mix(mode, rng),
             ]
             .concat(),
             Self::Procedure(case) => vec![(3_000, F::Procedure(case))],
             Self::ProcedureMix => {
-                let faults = if dice.chance(50) {
-                    mix(mode, dice)
+                let faults = if rng.chance(50) {
+                    mix(mode, rng)
                 } else {
                     Vec::new()
                 };
-                [faults, vec![(3_000, F::Procedure(Case::random(dice)))]].concat()
+                [faults, vec![(3_000, F::Procedure(Case::random(rng)))]].concat()
             }
-            Self::UpgradeStep => super::upgrade::scenario(dice),
+            Self::UpgradeStep => super::upgrade::scenario(rng),
             Self::UpgradeMix => {
-                let mut faults = [super::upgrade::scenario(dice), mix(mode, dice)].concat();
-                faults.push((dice.between(3_000, 16_000), order(dice)));
+                let mut faults = [super::upgrade::scenario(rng), mix(mode, rng)].concat();
+                faults.push((rng.between(3_000, 16_000), random_request(rng)));
                 faults
             }
             Self::ReadersAndDie => vec![
@@ -305,14 +305,14 @@ impl Scenario {
                 (t, F::Switchover(None)),
                 (t + 5_000, F::Settled),
             ],
-            Self::SitePromoted | Self::SiteBehind => super::site::scenario(t, self == Self::SiteBehind, dice),
+            Self::SitePromoted | Self::SiteBehind => super::site::scenario(t, self == Self::SiteBehind, rng),
             Self::SiteMix => {
-                let (at, behind) = (dice.between(3_000, 14_000), dice.chance(30));
-                [super::site::scenario(at, behind, dice), mix(mode, dice)].concat()
+                let (at, behind) = (rng.between(3_000, 14_000), rng.chance(30));
+                [super::site::scenario(at, behind, rng), mix(mode, rng)].concat()
             }
             Self::CutAndHung => vec![(t, F::Isolate(Primary, long)), (t, F::PauseDaemon(Primary, long))],
             Self::LeaderDeaf => {
-                let then = t + dice.between(1_300, 1_800);
+                let then = t + rng.between(1_300, 1_800);
                 vec![
                     (t, F::Cut(Leader, Third, false, then - t)),
                     (then, F::CrashDaemon(Leader, 60)),
@@ -321,13 +321,13 @@ impl Scenario {
                 ]
             }
             Self::LeaderLost => vec![
-                (t, F::CrashDaemon(Leader, dice.between(50, 400))),
+                (t, F::CrashDaemon(Leader, rng.between(50, 400))),
                 (t, F::Isolate(Primary, long)),
                 (t, F::PauseDaemon(Primary, long)),
             ],
             Self::HandOverAndCut => vec![
                 (t, F::HandOver(Third)),
-                (t + dice.between(2, 6), F::Isolate(Primary, long)),
+                (t + rng.between(2, 6), F::Isolate(Primary, long)),
                 (t + 6, F::PauseDaemon(Primary, long)),
             ],
             Self::LateAnswers => {
@@ -338,20 +338,20 @@ impl Scenario {
                 };
                 vec![
                     (t, F::NetworkQuality(slow, true)),
-                    (t + 2_000 + dice.between(0, 300), F::Isolate(Primary, long)),
+                    (t + 2_000 + rng.between(0, 300), F::Isolate(Primary, long)),
                     (t + 2_400, F::PauseDaemon(Primary, long)),
                 ]
             }
             Self::LeadsAndServes => vec![
                 (t, F::HandOver(Primary)),
                 // It transfers leadership at its next evaluation.
-                (t + dice.between(8, 100), F::Isolate(Primary, long)),
+                (t + rng.between(8, 100), F::Isolate(Primary, long)),
             ],
             Self::TtlLowered => vec![
                 (t - 3_000, F::Ttl(6_000)),
                 (t, F::Isolate(Primary, long)),
                 (t, F::PauseDaemon(Primary, long)),
-                (t + dice.between(50, 900), F::Ttl(2_000)),
+                (t + rng.between(50, 900), F::Ttl(2_000)),
             ],
             Self::PostmasterDies => vec![
                 (t, F::KillPostmaster(Primary)),
@@ -374,8 +374,8 @@ impl Scenario {
             ],
             Self::NarrowAndDie => {
                 // Two standbys that stall together are dropped after 4 s.
-                let t = dice.between(4_000, 6_000);
-                let dies = t + dice.between(4_300, 5_500);
+                let t = rng.between(4_000, 6_000);
+                let dies = t + rng.between(4_300, 5_500);
                 vec![
                     (t, F::StarveAll(12_000)),
                     (dies, F::CrashNode(Primary, long)),
@@ -386,13 +386,13 @@ impl Scenario {
             Self::NamesTaken => vec![
                 (t, F::StarveAll(1_500)),
                 (t + 1, F::TakeNames(Primary)),
-                (t + dice.between(450, 700), F::CrashNode(Primary, long)),
+                (t + rng.between(450, 700), F::CrashNode(Primary, long)),
             ],
             Self::LagAndDie => {
-                let t = dice.between(2_500, 5_000);
+                let t = rng.between(2_500, 5_000);
                 vec![
                     (t, F::StarveAll(3_000)),
-                    (t + dice.between(300, 900), F::CrashNode(Primary, long)),
+                    (t + rng.between(300, 900), F::CrashNode(Primary, long)),
                     (t + 950, F::Feed),
                 ]
             }
@@ -404,7 +404,7 @@ impl Scenario {
             ],
             Self::OneBehind => vec![
                 (t, F::Starve(Third, 2_000)),
-                (t + dice.between(300, 900), F::CrashNode(Primary, long)),
+                (t + rng.between(300, 900), F::CrashNode(Primary, long)),
             ],
             Self::RestartedStandby => vec![
                 (t - 1_500, F::SlowReplay(Leader, true)),
@@ -417,18 +417,18 @@ impl Scenario {
             Self::RestartAndDie => vec![
                 (t, F::StarveAll(6_000)),
                 (t + 200, F::KillPostmaster(Primary)),
-                (t + dice.between(450, 750), F::CrashNode(Primary, long)),
+                (t + rng.between(450, 750), F::CrashNode(Primary, long)),
                 (t + 760, F::Feed),
             ],
             Self::TailLost => vec![(t, F::StarveAll(400)), (t + 300, F::CrashNode(Primary, 5_000))],
-            Self::OldDisk | Self::OldDiskAndEpoch => disks::old_disk(t, self != Self::OldDisk, dice),
+            Self::OldDisk | Self::OldDiskAndEpoch => disks::old_disk(t, self != Self::OldDisk, rng),
             Self::OldDiskUnseen => disks::old_disk_unseen(t),
             Self::DamagedAndDie => {
-                disks::damaged(t, DiskFault::Damage(Third), F::CrashNode(Primary, 5_000), dice)
+                disks::damaged(t, DiskFault::Damage(Third), F::CrashNode(Primary, 5_000), rng)
             }
             Self::DamagedSwitch => {
-                let damage = [DiskFault::Damage(Third), DiskFault::DamageLate(Third)][dice.below(2)];
-                disks::damaged(t, damage, F::Switchover(Some(Third)), dice)
+                let damage = [DiskFault::Damage(Third), DiskFault::DamageLate(Third)][rng.below(2)];
+                disks::damaged(t, damage, F::Switchover(Some(Third)), rng)
             }
             Self::SwitchCalm => vec![
                 (t - 3_000, F::Switchover(None)),
@@ -437,40 +437,43 @@ impl Scenario {
                 (t + 9_500, F::Settled),
             ],
             Self::SwitchBehind => vec![
-                (t, F::Starve(Third, dice.between(2_000, 9_000))),
-                (t + dice.between(20, 300), F::Switchover(Some(Third))),
+                (t, F::Starve(Third, rng.between(2_000, 9_000))),
+                (t + rng.between(20, 300), F::Switchover(Some(Third))),
             ],
             Self::SwitchMix => {
-                let mut faults = mix(mode, dice);
-                let asked = dice.between(3_000, 14_000);
-                faults.push((asked, F::Switchover(dice.chance(60).then(|| anybody(dice)))));
-                for _ in 0..dice.between(1, 4) {
-                    faults.push((asked + dice.between(0, 1_200), any(mode, dice)));
+                let mut faults = mix(mode, rng);
+                let requested_at = rng.between(3_000, 14_000);
+                faults.push((
+                    requested_at,
+                    F::Switchover(rng.chance(60).then(|| random_target(rng))),
+                ));
+                for _ in 0..rng.between(1, 4) {
+                    faults.push((requested_at + rng.between(0, 1_200), any(mode, rng)));
                 }
                 faults
             }
             Self::PauseAndDie => vec![
-                (t - 2_000, F::Pause(dice.between(5_000, 8_000))),
+                (t - 2_000, F::Pause(rng.between(5_000, 8_000))),
                 (
                     t,
-                    [F::KillPostmaster(Primary), F::CrashNode(Primary, 1_000)][dice.below(2)],
+                    [F::KillPostmaster(Primary), F::CrashNode(Primary, 1_000)][rng.below(2)],
                 ),
                 (t + 500, F::KillPostmaster(Third)),
             ],
             Self::PauseMix => {
-                let ms = dice.between(1_000, 9_000);
+                let ms = rng.between(1_000, 9_000);
                 let mut faults = vec![
                     (t - 2_000, F::Pause(ms)),
-                    (t, F::Isolate(Primary, dice.between(3_000, 8_000))),
+                    (t, F::Isolate(Primary, rng.between(3_000, 8_000))),
                 ];
-                if dice.chance(50) {
+                if rng.chance(50) {
                     faults.push((
-                        t - 2_000 + dice.between(0, ms),
-                        F::Switchover(Some(anybody(dice))),
+                        t - 2_000 + rng.between(0, ms),
+                        F::Switchover(Some(random_target(rng))),
                     ));
                 }
-                for _ in 0..dice.below(4) {
-                    faults.push((t + dice.between(0, 6_000), any(mode, dice)));
+                for _ in 0..rng.below(4) {
+                    faults.push((t + rng.between(0, 6_000), any(mode, rng)));
                 }
                 faults
             }
@@ -481,18 +484,18 @@ impl Scenario {
                 (t + 9_500, F::Settled),
             ],
             Self::FailoverBehind => vec![
-                (t, F::Starve(Third, dice.between(2_000, 9_000))),
-                (t + dice.between(20, 300), F::Failover(Third)),
+                (t, F::Starve(Third, rng.between(2_000, 9_000))),
+                (t + rng.between(20, 300), F::Failover(Third)),
             ],
             Self::FailoverLossy => vec![
-                (t, F::Starve(Third, dice.between(2_000, 9_000))),
-                (t + dice.between(20, 4_000), F::FailoverLossy(Third)),
-                (t + dice.between(20, 3_000), any(mode, dice)),
+                (t, F::Starve(Third, rng.between(2_000, 9_000))),
+                (t + rng.between(20, 4_000), F::FailoverLossy(Third)),
+                (t + rng.between(20, 3_000), any(mode, rng)),
             ],
             Self::TagAndDie => vec![
                 (900, F::Tag(Leader, true)),
                 (900, F::Tag(Third, true)),
-                (dice.between(13_000, 14_000), F::CrashNode(Primary, 3_000)),
+                (rng.between(13_000, 14_000), F::CrashNode(Primary, 3_000)),
             ],
             Self::TakenOut => vec![
                 (t - 4_000, F::TakeOut(Third, 4_000)),
@@ -501,18 +504,18 @@ impl Scenario {
                 (t + 8_500, F::Settled),
             ],
             Self::OrdersMix => {
-                let mut faults = mix(mode, dice);
-                for _ in 0..dice.between(1, 6) {
-                    faults.push((dice.between(1_000, 16_000), order(dice)));
+                let mut faults = mix(mode, rng);
+                for _ in 0..rng.between(1, 6) {
+                    faults.push((rng.between(1_000, 16_000), random_request(rng)));
                 }
-                if dice.chance(20) {
-                    faults.extend(given_up(dice));
+                if rng.chance(20) {
+                    faults.extend(given_up(rng));
                 }
                 // Faults while it is in progress.
-                let asked = dice.between(3_000, 14_000);
-                faults.push((asked, order(dice)));
-                for _ in 0..dice.between(1, 4) {
-                    faults.push((asked + dice.between(0, 1_200), any(mode, dice)));
+                let requested_at = rng.between(3_000, 14_000);
+                faults.push((requested_at, random_request(rng)));
+                for _ in 0..rng.between(1, 4) {
+                    faults.push((requested_at + rng.between(0, 1_200), any(mode, rng)));
                 }
                 faults
             }
@@ -520,15 +523,15 @@ impl Scenario {
     }
 }
 
-fn order(dice: &mut SeededRng) -> Fault {
-    let who = anybody(dice);
-    let ms = dice.between(50, 5_000);
-    match dice.below(14) {
-        0 | 1 => Fault::Schedule(dice.chance(60).then_some(who), ms),
+fn random_request(rng: &mut SeededRng) -> Fault {
+    let who = random_target(rng);
+    let ms = rng.between(50, 5_000);
+    match rng.below(14) {
+        0 | 1 => Fault::Schedule(rng.chance(60).then_some(who), ms),
         2 => Fault::Unscheduled,
         3 | 4 => Fault::FailoverLossy(who),
         5 => Fault::Failover(who),
-        6 => Fault::Tag(who, dice.chance(70)),
+        6 => Fault::Tag(who, rng.chance(70)),
         7 | 8 => Fault::TakeOut(who, ms),
         9 => Fault::AcceptLoss(who),
         10 | 11 => Fault::Restart(who),
@@ -537,58 +540,61 @@ fn order(dice: &mut SeededRng) -> Fault {
     }
 }
 
-fn mix(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+fn mix(mode: SyncMode, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
-    if dice.chance(40) {
-        let weather = NetworkQuality {
-            loss: dice.between(0, 12),
-            twice: dice.between(0, 10),
-            slow: dice.between(0, 30),
-            slow_ms: dice.between(1, 400),
+    if rng.chance(40) {
+        let quality = NetworkQuality {
+            loss: rng.between(0, 12),
+            twice: rng.between(0, 10),
+            slow: rng.between(0, 30),
+            slow_ms: rng.between(1, 400),
         };
         faults.push((
-            dice.between(0, 5_000),
-            Fault::NetworkQuality(weather, dice.chance(40)),
+            rng.between(0, 5_000),
+            Fault::NetworkQuality(quality, rng.chance(40)),
         ));
     }
-    for _ in 0..dice.between(2, 9) {
-        let at = dice.between(500, 17_000);
-        faults.push((at, any(mode, dice)));
+    for _ in 0..rng.between(2, 9) {
+        let at = rng.between(500, 17_000);
+        faults.push((at, any(mode, rng)));
     }
     // Failures are often correlated: add a few while a failover is in progress.
-    if dice.chance(60) {
-        let at = dice.between(4_000, 14_000);
+    if rng.chance(60) {
+        let at = rng.between(4_000, 14_000);
         let first = [
             Fault::CrashNode(FaultTarget::Primary, 3_000),
             Fault::Isolate(FaultTarget::Primary, 3_000),
             Fault::KillPostmaster(FaultTarget::Primary),
         ];
-        faults.push((at, first[dice.below(3)]));
-        for _ in 0..dice.between(1, 5) {
-            faults.push((at + dice.between(0, 1_500), any(mode, dice)));
+        faults.push((at, first[rng.below(3)]));
+        for _ in 0..rng.between(1, 5) {
+            faults.push((at + rng.between(0, 1_500), any(mode, rng)));
         }
     }
     faults
 }
 
 /// The primary's machine is lost, often in a pause, and an operator accepts data loss.
-fn given_up(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
-    let at = dice.between(4_000, 14_000);
+fn given_up(rng: &mut SeededRng) -> Vec<(u64, Fault)> {
+    let at = rng.between(4_000, 14_000);
     let mut faults = vec![
         (
             at,
-            Fault::CrashNode(FaultTarget::Primary, dice.between(1_500, 6_000)),
+            Fault::CrashNode(FaultTarget::Primary, rng.between(1_500, 6_000)),
         ),
-        (at + dice.between(100, 1_500), Fault::AcceptLoss(anybody(dice))),
+        (
+            at + rng.between(100, 1_500),
+            Fault::AcceptLoss(random_target(rng)),
+        ),
     ];
-    if dice.chance(60) {
-        let before = at - dice.between(1, 1_500);
-        faults.push((before, Fault::Pause(dice.between(1_000, 6_000))));
+    if rng.chance(60) {
+        let before = at - rng.between(1, 1_500);
+        faults.push((before, Fault::Pause(rng.between(1_000, 6_000))));
     }
     faults
 }
 
-pub fn anybody(dice: &mut SeededRng) -> FaultTarget {
+pub fn random_target(rng: &mut SeededRng) -> FaultTarget {
     [
         FaultTarget::Primary,
         FaultTarget::Primary,
@@ -597,26 +603,26 @@ pub fn anybody(dice: &mut SeededRng) -> FaultTarget {
         FaultTarget::Node(0),
         FaultTarget::Node(1),
         FaultTarget::Node(2),
-    ][dice.below(7)]
+    ][rng.below(7)]
 }
 
-fn any(mode: SyncMode, dice: &mut SeededRng) -> Fault {
-    let who = anybody(dice);
-    let ms = if dice.chance(50) {
-        dice.between(20, 900)
+fn any(mode: SyncMode, rng: &mut SeededRng) -> Fault {
+    let who = random_target(rng);
+    let ms = if rng.chance(50) {
+        rng.between(20, 900)
     } else {
-        dice.between(900, 6_000)
+        rng.between(900, 6_000)
     };
-    match dice.below(27) {
-        23 | 24 => Fault::Switchover(dice.chance(60).then(|| anybody(dice))),
+    match rng.below(27) {
+        23 | 24 => Fault::Switchover(rng.chance(60).then(|| random_target(rng))),
         25 => Fault::Failover(who),
         26 => Fault::Pause(ms),
         20 => Fault::CrashOnPromise,
         21 => Fault::CrashOnPromotion,
         22 => Fault::PauseOnEpoch,
         0 | 1 => Fault::Isolate(who, ms),
-        2 => Fault::Cut(who, anybody(dice), false, ms),
-        3 => Fault::Cut(who, anybody(dice), true, ms),
+        2 => Fault::Cut(who, random_target(rng), false, ms),
+        3 => Fault::Cut(who, random_target(rng), true, ms),
         4 | 5 => Fault::CrashNode(who, ms),
         6 | 7 => Fault::CrashDaemon(who, ms),
         8 => Fault::CrashGuard(who),
@@ -629,7 +635,7 @@ fn any(mode: SyncMode, dice: &mut SeededRng) -> Fault {
         15 => Fault::SlowPromotion(who, true),
         16 => Fault::Starve(who, ms),
         17 => Fault::StarveAll(ms),
-        18 => Fault::Ttl(dice.between(1_700, 5_000)),
+        18 => Fault::Ttl(rng.between(1_700, 5_000)),
         _ => Fault::HandOver(who),
     }
 }

@@ -73,9 +73,9 @@ pub fn promoted(world: &mut World, n: usize, pm: u64, target: u32) {
     pg.base = pg.flushed;
     pg.proc = Proc::Primary;
     pg.upstream = None;
-    world.say(|| format!("{n}: promoted to timeline {timeline} at {switch:X} in epoch {epoch}"));
+    world.log(|| format!("{n}: promoted to timeline {timeline} at {switch:X} in epoch {epoch}"));
     oracle::timeline_begins(world, n, timeline, epoch);
-    faults::spring_promotion(world, n);
+    faults::trigger_on_promotion(world, n);
     streams::close_all(world, n);
     oracle::writable(world, n, epoch);
     world.wake(n);
@@ -87,7 +87,7 @@ pub fn kill_postmaster(world: &mut World, n: usize, pm: u64, alone: bool) {
     if world.nodes[n].pg.pm != pm || !world.nodes[n].pg.is_up() {
         return;
     }
-    world.say(|| format!("{n}: postmaster of epoch {:?} dies", world.nodes[n].pg.epoch));
+    world.log(|| format!("{n}: postmaster of epoch {:?} dies", world.nodes[n].pg.epoch));
     let was_primary = world.nodes[n].pg.proc == Proc::Primary;
     let pg = &mut world.nodes[n].pg;
     pg.proc = Proc::Ending;
@@ -101,7 +101,7 @@ pub fn kill_postmaster(world: &mut World, n: usize, pm: u64, alone: bool) {
         let us = if world.mutation == Mutation::OrphansLeft {
             1_000
         } else {
-            world.dice.ms(3, 60)
+            world.rng.ms(3, 60)
         };
         world.after(us, Event::Reaped(n, pm));
     }
@@ -113,7 +113,7 @@ pub fn reaped(world: &mut World, n: usize, pm: u64) {
     if pg.pm != pm || pg.proc != Proc::Ending {
         return;
     }
-    pg.crash(false, &mut world.dice);
+    pg.crash(false, &mut world.rng);
     pg.proc = Proc::Down;
     let guard = world.nodes[n].guard.as_mut();
     if let Some(guard) = guard
@@ -141,7 +141,7 @@ pub fn orphan(world: &mut World, n: usize, pm: u64) {
         let timeline = pg.timeline().0;
         pg.flushed = pg.write(id, timeline, 120, epoch);
     }
-    world.say(|| format!("{n}: an orphan of epoch {epoch} commits"));
+    world.log(|| format!("{n}: an orphan of epoch {epoch} commits"));
     oracle::acknowledged(world, n, id, epoch);
 }
 
@@ -153,7 +153,7 @@ pub fn write(world: &mut World, n: usize, client: Option<(usize, u64)>) -> bool 
         return false;
     };
     let id = world.fresh();
-    let bytes = world.dice.between(60, 9_000);
+    let bytes = world.rng.between(60, 9_000);
     let pg = &mut world.nodes[n].pg;
     let timeline = pg.timeline().0;
     let upto = pg.write(id, timeline, bytes, epoch);
@@ -164,7 +164,7 @@ pub fn write(world: &mut World, n: usize, client: Option<(usize, u64)>) -> bool 
         client,
     });
     let pm = pg.pm;
-    let us = world.dice.between(300, 3_000);
+    let us = world.rng.between(300, 3_000);
     world.after(us, Event::Flush(n, pm, upto));
     true
 }
@@ -217,7 +217,7 @@ fn acknowledged_upto(world: &World, n: usize) -> usize {
 /// A new `synchronous_standby_names` takes effect.
 pub fn take_names(world: &mut World, n: usize, names: &str) {
     if world.nodes[n].pg.names.text != names {
-        world.say(|| format!("{n}: names are {names}"));
+        world.log(|| format!("{n}: names are {names}"));
         world.nodes[n].pg.names = Names::parse(names);
         release(world, n);
     }

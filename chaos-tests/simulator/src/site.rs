@@ -77,7 +77,7 @@ pub fn begin(world: &mut World) {
 
 /// The other site writes a record, and sends its WAL to the standbys that follow it.
 pub fn tick(world: &mut World) {
-    let (id, bytes) = (world.fresh(), world.dice.between(60, 2_000));
+    let (id, bytes) = (world.fresh(), world.rng.between(60, 2_000));
     let Some(site) = world.site.as_mut().filter(|site| site.is_reachable()) else {
         return;
     };
@@ -163,23 +163,23 @@ pub fn promote(world: &mut World, with_token: bool) {
 }
 
 /// The standby leader is lost within moments of the promotion; with `behind` the others lack the other site's last WAL.
-pub fn scenario(at: u64, behind: bool, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+pub fn scenario(at: u64, behind: bool, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     let lost = [
         Fault::Isolate(FaultTarget::Primary, 6_000),
         Fault::CrashNode(FaultTarget::Primary, 6_000),
     ];
     let mut faults = vec![
-        (at, Fault::PromoteCluster(behind || dice.chance(70))),
-        match dice.chance(40) {
+        (at, Fault::PromoteCluster(behind || rng.chance(70))),
+        match rng.chance(40) {
             true => (at, Fault::IsolateOnPromotion),
-            false => (at + dice.between(0, 500), lost[dice.below(2)]),
+            false => (at + rng.between(0, 500), lost[rng.below(2)]),
         },
     ];
     if behind {
         faults.push((at - 500, Fault::StarveAll(2_000)));
     }
-    if dice.chance(40) {
-        faults.push((dice.between(1_000, at), Fault::SiteSwitchover));
+    if rng.chance(40) {
+        faults.push((rng.between(1_000, at), Fault::SiteSwitchover));
     }
     faults
 }

@@ -96,7 +96,7 @@ pub fn pump(world: &mut World, n: usize) {
         .map(|(id, _)| *id)
         .collect();
     for id in open {
-        let latency = world.net.latency(&mut world.dice);
+        let latency = world.net.latency(&mut world.rng);
         let now = world.now;
         let Some(stream) = world.streams.get_mut(&id) else {
             continue;
@@ -131,18 +131,18 @@ pub fn wal(world: &mut World, id: u64, upto: usize) {
         return;
     }
     // Sometimes only a piece of the last record arrives first.
-    let torn = world.dice.chance(20);
+    let torn = world.rng.chance(20);
     let whole = if torn { upto - 1 } else { upto };
     let records = world.nodes[from].pg.log[have..whole.max(have)].to_vec();
     let pg = &mut world.nodes[to].pg;
     pg.log.extend(records);
     pg.torn = if torn { 30 } else { 0 };
     if whole > have {
-        let us = world.dice.between(300, 4_000);
+        let us = world.rng.between(300, 4_000);
         world.after(us, Event::Flushed(id, whole));
     }
     if torn {
-        let us = world.dice.ms(0, 30);
+        let us = world.rng.ms(0, 30);
         world.after(us, Event::Wal(id, upto));
     }
 }
@@ -179,7 +179,7 @@ pub fn flushed(world: &mut World, id: u64, upto: usize) {
 }
 
 fn send_feedback(world: &mut World, id: u64, upto: usize) {
-    let latency = world.net.latency(&mut world.dice);
+    let latency = world.net.latency(&mut world.rng);
     let now = world.now;
     let Some(stream) = world.streams.get_mut(&id) else {
         return;
@@ -238,7 +238,7 @@ pub fn close_sender(world: &mut World, id: u64) {
     let stream = stream.clone();
     if stream.receiver_open {
         // Messages that were sent earlier arrive first.
-        let us = news_of_the_end(world, &stream).max((stream.last_arrival + 1).saturating_sub(world.now));
+        let us = close_delay_us(world, &stream).max((stream.last_arrival + 1).saturating_sub(world.now));
         world.after(us, Event::CloseReceiver(id));
     } else {
         world.streams.remove(&id);
@@ -272,18 +272,18 @@ pub fn close_receiver(world: &mut World, id: u64) {
         world.after(RETRY, Event::Connect(stream.to, pm));
     }
     if stream.sender_open {
-        let us = news_of_the_end(world, &stream);
+        let us = close_delay_us(world, &stream);
         world.after(us, Event::CloseSender(id));
     } else {
         world.streams.remove(&id);
     }
 }
 
-fn news_of_the_end(world: &mut World, stream: &Stream) -> u64 {
+fn close_delay_us(world: &mut World, stream: &Stream) -> u64 {
     if world.net.connects(stream.from, stream.to) {
-        world.net.latency(&mut world.dice)
+        world.net.latency(&mut world.rng)
     } else {
-        world.dice.between(TIMEOUT / 3, TIMEOUT)
+        world.rng.between(TIMEOUT / 3, TIMEOUT)
     }
 }
 

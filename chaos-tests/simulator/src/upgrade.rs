@@ -42,7 +42,7 @@ pub enum Step {
 }
 
 /// The fault at such a step, given the node that has reached it and a time in milliseconds.
-pub type Harm = fn(FaultTarget, u64) -> Fault;
+pub type StepFault = fn(FaultTarget, u64) -> Fault;
 
 const STEPS: [Step; 7] = [
     Step::Made,
@@ -53,7 +53,7 @@ const STEPS: [Step; 7] = [
     Step::Exchanging,
     Step::Exchanged,
 ];
-const HARMS: [Harm; 9] = [
+const STEP_FAULTS: [StepFault; 9] = [
     Fault::CrashNode,
     Fault::CrashDaemon,
     Fault::PauseDaemon,
@@ -66,22 +66,25 @@ const HARMS: [Harm; 9] = [
 ];
 
 /// Upgrades from the third second on, and three faults that wait for their steps.
-pub fn scenario(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
-    let mut faults = vec![(3_000, Fault::Upgrade([0, 30, 100][dice.below(3)]))];
+pub fn scenario(rng: &mut SeededRng) -> Vec<(u64, Fault)> {
+    let mut faults = vec![(3_000, Fault::Upgrade([0, 30, 100][rng.below(3)]))];
     for at in [2_900, 7_000, 12_000] {
         faults.push((
             at,
-            Fault::AtStep(STEPS[dice.below(STEPS.len())], HARMS[dice.below(HARMS.len())]),
+            Fault::AtStep(
+                STEPS[rng.below(STEPS.len())],
+                STEP_FAULTS[rng.below(STEP_FAULTS.len())],
+            ),
         ));
     }
     faults
 }
 
 fn reach(world: &mut World, n: usize, step: Step) {
-    world.say(|| format!("{n}: upgrade: {step:?}"));
-    if let Some((_, harm)) = world.net.traps.upgrade.take_if(|(at, _)| *at == step) {
-        let ms = [60, 700, 4_000][world.dice.below(3)];
-        world.after(1, Event::Fault(harm(FaultTarget::Node(n), ms)));
+    world.log(|| format!("{n}: upgrade: {step:?}"));
+    if let Some((_, step_fault)) = world.net.traps.upgrade.take_if(|(at, _)| *at == step) {
+        let ms = [60, 700, 4_000][world.rng.below(3)];
+        world.after(1, Event::Fault(step_fault(FaultTarget::Node(n), ms)));
     }
 }
 
@@ -89,14 +92,14 @@ fn reach(world: &mut World, n: usize, step: Step) {
 pub fn operate(world: &mut World, in_place: u64) {
     let to = world.nodes[FaultTarget::Primary.node(world)].pg.system.1 + 1;
     let step = match world.agreed().upgrade().cloned() {
-        Some(_) if world.dice.chance(8) => UpgradeRequest::Finish,
+        Some(_) if world.rng.chance(8) => UpgradeRequest::Finish,
         Some(upgrade) => UpgradeRequest::Cutover {
             rollback: upgrade.is_cut_over(),
         },
         None => UpgradeRequest::Start {
             to,
             port: None,
-            in_place: world.dice.chance(in_place),
+            in_place: world.rng.chance(in_place),
         },
     };
     operator::upgrade(world, &step);
@@ -379,7 +382,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
         (1, Proc::Down) if is_clean => {
             reach(world, n, Step::Stopped);
             Some((
-                world.dice.ms(10, if upgrade.is_in_place() { 3_000 } else { 200 }),
+                world.rng.ms(10, if upgrade.is_in_place() { 3_000 } else { 200 }),
                 2,
             ))
         }

@@ -42,7 +42,7 @@ pub struct World {
     pub now: u64,
     queue: BinaryHeap<Reverse<Due>>,
     serial: u64,
-    pub dice: SeededRng,
+    pub rng: SeededRng,
     pub mutation: Mutation,
     pub mode: SyncMode,
     pub nodes: Vec<Node>,
@@ -63,27 +63,27 @@ pub struct World {
 
 impl World {
     pub fn new(
-        dice: SeededRng,
+        rng: SeededRng,
         mutation: Mutation,
         mode: SyncMode,
         nodes: usize,
         witnesses: usize,
         trace: bool,
     ) -> Self {
-        let mut dice = dice;
-        let clock = |dice: &mut SeededRng| Clock {
+        let mut rng = rng;
+        let clock = |rng: &mut SeededRng| Clock {
             since: 0,
-            offset_us: dice.ms(1_000, 1_000_000_000),
-            ppm: dice.between(0, 10_000) as i64 - 5_000,
+            offset_us: rng.ms(1_000, 1_000_000_000),
+            ppm: rng.between(0, 10_000) as i64 - 5_000,
         };
         let made = (0..nodes)
-            .map(|me| Node::new(me, nodes, me >= nodes - witnesses, clock(&mut dice)))
+            .map(|me| Node::new(me, nodes, me >= nodes - witnesses, clock(&mut rng)))
             .collect();
         Self {
             now: 0,
             queue: BinaryHeap::new(),
             serial: 0,
-            dice,
+            rng,
             mutation,
             mode,
             nodes: made,
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    pub fn say(&self, what: impl FnOnce() -> String) {
+    pub fn log(&self, what: impl FnOnce() -> String) {
         if self.trace {
             eprintln!("{:>10.4} {}", self.now as f64 / 1e6, what());
         }
@@ -121,7 +121,7 @@ impl World {
 
     /// Between `low` and `high` milliseconds from now.
     pub fn soon(&mut self, low: u64, high: u64, event: Event) {
-        let us = self.dice.ms(low, high);
+        let us = self.rng.ms(low, high);
         self.after(us, event);
     }
 
@@ -130,14 +130,14 @@ impl World {
         if self.net.raft_deaf[to] && raft {
             return;
         }
-        for us in self.net.travel(from, to, raft, &mut self.dice) {
+        for us in self.net.travel(from, to, raft, &mut self.rng) {
             self.after(us, Event::Deliver(from, to, message.clone()));
         }
     }
 
     pub fn send_raft(&mut self, from: usize, words: Vec<(usize, raft::RaftMessage)>) {
-        for (to, word) in words {
-            self.send(from, to, Message::Raft(word));
+        for (to, message) in words {
+            self.send(from, to, Message::Raft(message));
         }
     }
 
@@ -195,7 +195,7 @@ impl World {
     }
 
     pub fn break_promise(&mut self, what: String) {
-        self.say(|| format!("BROKEN {what}"));
+        self.log(|| format!("BROKEN {what}"));
         self.oracle.broken.get_or_insert(what);
     }
 }

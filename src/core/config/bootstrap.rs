@@ -89,11 +89,11 @@ fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String
 
 /// A `ttl` in seconds, written so that it takes precedence over Patroni's.
 pub(super) fn ttl_for_us(seconds: &str) -> String {
-    let unit = if is_obeyed_by_patroni(seconds) { "s" } else { "" };
+    let unit = if is_accepted_by_patroni(seconds) { "s" } else { "" };
     format!("{seconds}{unit}")
 }
 
-fn is_obeyed_by_patroni(ttl: &str) -> bool {
+fn is_accepted_by_patroni(ttl: &str) -> bool {
     let seconds = ttl.trim().parse::<u64>();
     seconds.is_ok_and(|seconds| seconds >= PATRONI_LEAST_TTL)
 }
@@ -103,7 +103,7 @@ fn our_ttl(dcs: &str) -> Option<Value> {
     let dcs: Value = serde_json::from_str(dcs).ok()?;
     let ttl = dcs.get("ttl").filter(|ttl| !ttl.is_null())?;
     let written = ttl.as_str().map_or_else(|| ttl.to_string(), str::to_owned);
-    (!is_obeyed_by_patroni(&written)).then(|| ttl.clone())
+    (!is_accepted_by_patroni(&written)).then(|| ttl.clone())
 }
 
 /// Removes the value at a path of keys joined by dots. A key may contain dots itself, as `pg_stat_statements.max` does.
@@ -219,11 +219,11 @@ mod tests {
             (r#"{"ttl":4}"#, "[]", r#"{"ttl":4}"#, "not a JSON object"),
             (r#"{"ttl":4}"#, "{", r#"{"ttl":4}"#, "invalid JSON"),
         ] {
-            let (is, said) = found(dcs, kept);
+            let (is, messages) = found(dcs, kept);
             assert_eq!(is, text, "{kept}");
             assert!(
-                said.contains(left_out) && said.is_empty() == left_out.is_empty(),
-                "{said}"
+                messages.contains(left_out) && messages.is_empty() == left_out.is_empty(),
+                "{messages}"
             );
         }
     }

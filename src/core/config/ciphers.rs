@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn unusable_cipher_lists_are_reported() {
-        for (list, told) in [
+        for (list, expected) in [
             (
                 "ECDHE-RSA-AES256-GCM-SHA348",
                 "selects no supported TLS 1.2 cipher suite",
@@ -196,7 +196,7 @@ mod tests {
             ("modern", "selects no supported TLS 1.2 cipher suite"),
         ] {
             let error = parse(list).unwrap_err();
-            assert!(error.0.contains(told), "{list}: {error}");
+            assert!(error.0.contains(expected), "{list}: {error}");
         }
     }
 }

@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn invalid_slot_definitions_are_refused() {
-        for (list, said) in [
+        for (list, message) in [
             (
                 r#""archive""#,
                 "must be a list of slots, such as [{name: archive, type: physical}]",
@@ -130,7 +130,7 @@ mod tests {
         ] {
             let problems = settings(&format!(r#"{{"ignore_slots": {list}}}"#)).unwrap_err();
             let texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            assert_eq!(texts, [format!("dynamic configuration: ignore_slots: {said}")]);
+            assert_eq!(texts, [format!("dynamic configuration: ignore_slots: {message}")]);
         }
     }
 }

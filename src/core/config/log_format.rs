@@ -204,14 +204,14 @@ mod tests {
 
     #[test]
     fn invalid_log_formats_are_reported() {
-        for (text, told) in [
+        for (text, expected) in [
             ("100%", "contains a % that does not start a field"),
             ("%(message", "contains a % that does not start a field"),
             ("%(message)", "%(message) has no valid conversion type"),
             ("%(message)*s", "%(message)* has an invalid width or precision"),
         ] {
             let error = LogFormat::parse(text).unwrap_err();
-            assert!(error.0.contains(told), "{error}");
+            assert!(error.0.contains(expected), "{error}");
         }
         let (format, unknown) = LogFormat::parse("%(taskName)s|%(message).3s %%").unwrap();
         assert_eq!(unknown, ["taskName"]);

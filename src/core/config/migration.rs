@@ -53,7 +53,7 @@ pub struct Migration {
 pub fn migration(
     path: &Path,
     env: &BTreeMap<String, String>,
-    wishes: &MigrationOptions,
+    options: &MigrationOptions,
 ) -> Result<Migration, Vec<Problem>> {
     let text = sources::text(path).map_err(|problem| vec![problem])?;
     let text = text.trim_start_matches(BYTE_ORDER_MARK).replace("\r\n", "\n");
@@ -62,8 +62,8 @@ pub fn migration(
         obeyed: obeyed(&before.root, ""),
         ..Migration::default()
     };
-    done.text = with_ttl(&mut done, text, &before.root, wishes);
-    add_raft(&mut done, &before.root, wishes);
+    done.text = with_ttl(&mut done, text, &before.root, options);
+    add_raft(&mut done, &before.root, options);
     let mut after = sources::parsed(path, &done.text, env)?;
     let unread = sources::secrets(&mut after.root, env);
     let mut reader = Reader::new(after.root, "");
@@ -118,8 +118,8 @@ fn obeyed(node: &Node, path: &str) -> Vec<String> {
 }
 
 /// The text with the requested `ttl` in its line.
-fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationOptions) -> String {
-    let Some(ttl) = wishes.ttl.as_deref().map(bootstrap::ttl_for_us) else {
+fn with_ttl(done: &mut Migration, text: String, root: &Node, options: &MigrationOptions) -> String {
+    let Some(ttl) = options.ttl.as_deref().map(bootstrap::ttl_for_us) else {
         return text;
     };
     let line = root.at("bootstrap.dcs.ttl").and_then(|node| node.place.line);
@@ -175,7 +175,7 @@ fn with_first_line(text: &str, section: &Node, new: &str) -> Option<String> {
     Some(format!("{before}{indent}{new}\n{}", text.get(before.len()..)?))
 }
 
-fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
+fn add_raft(done: &mut Migration, root: &Node, options: &MigrationOptions) {
     if matches!(root.at("raft").map(|node| &node.value), Some(Value::Map(_))) {
         done.to_do.push(
             "check that the `raft` section lists the nodes of this cluster, all on the same unused port"
@@ -190,7 +190,7 @@ fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
         // Reported when the whole file is checked.
         Err(_) => text.clone(),
     };
-    let mut partners: Vec<String> = wishes.partners.iter().map(with_port).collect();
+    let mut partners: Vec<String> = options.partners.iter().map(with_port).collect();
     if partners.is_empty() {
         partners = store_peers(root);
         if !partners.is_empty() {

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn invalid_slot_definitions_are_refused() {
-        for (slots, said) in [
+        for (slots, message) in [
             (r#""archive""#, "slots: must be a mapping of slot names"),
             (
                 r#"{"My-Slot": 0}"#,
@@ -121,7 +121,7 @@ mod tests {
             ),
         ] {
             let problems = settings(&format!(r#"{{"slots": {slots}}}"#)).unwrap_err();
-            assert!(problems[0].to_string().contains(said), "{problems:?}");
+            assert!(problems[0].to_string().contains(message), "{problems:?}");
         }
     }
 }

@@ -111,7 +111,7 @@ fn render() -> String {
             text.push_str(&format!(
                 "{indent}# {}{}{restart}\n",
                 line.key.doc,
-                likewise(line.key)
+                alternatives(line.key)
             ));
         }
         text.push_str(&format!(
@@ -130,7 +130,7 @@ fn mark(active: bool) -> &'static str {
 }
 
 /// The alternative names in the row's path.
-fn likewise(key: &Key) -> String {
+fn alternatives(key: &Key) -> String {
     let others: Vec<&str> = key
         .path
         .split('.')

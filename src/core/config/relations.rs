@@ -333,12 +333,12 @@ fn peer_secret(reader: &mut Reader, raft: &RaftConfig) {
         .into_iter()
         .find(|text| units::address(text, None).is_ok_and(|(host, _)| !units::is_loopback(&host)));
     if let Some(address) = open {
-        let says = match example {
+        let detail = match example {
             Some(_) => "still has the example value (change-me)",
             None => "is missing",
         };
         let message = format!(
-            "{says}, and {address} is reachable from other hosts. \
+            "{detail}, and {address} is reachable from other hosts. \
              Hint: set the same long secret on every node, or set certfile, keyfile and cafile"
         );
         reader.problem("raft.password", message);

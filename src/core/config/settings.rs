@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn a_new_unknown_key_is_an_error_unless_it_is_another_programs_section() {
         let old = r#"{"ttl": 20, "lop_wait": 1}"#;
-        for (new, said) in [
+        for (new, message) in [
             (r#"{"ttl": 5, "lop_wait": 2, "app": {"x": 1}}"#, None),
             (
                 r#"{"tttl": 5}"#,
@@ -397,9 +397,12 @@ mod tests {
             ),
         ] {
             let found = mistyped(old, new);
-            match said {
+            match message {
                 None => assert_eq!(found, Vec::<String>::new(), "{new}"),
-                Some(said) => assert!(found.len() == 1 && found[0].ends_with(said), "{new}: {found:?}"),
+                Some(message) => assert!(
+                    found.len() == 1 && found[0].ends_with(message),
+                    "{new}: {found:?}"
+                ),
             }
         }
     }
@@ -418,10 +421,13 @@ mod tests {
         ] {
             assert_eq!(ms(text).unwrap(), expected, "{text}");
         }
-        for (text, said) in [("-1", "-1"), ("\"soon\"", "soon")] {
+        for (text, expected_message) in [("-1", "-1"), ("\"soon\"", "soon")] {
             let why = ms(text).unwrap_err();
-            let told = why.iter().map(ToString::to_string).collect::<String>();
-            assert!(told.contains("member_slots_ttl") && told.contains(said), "{told}");
+            let message = why.iter().map(ToString::to_string).collect::<String>();
+            assert!(
+                message.contains("member_slots_ttl") && message.contains(expected_message),
+                "{message}"
+            );
         }
     }
 
@@ -450,15 +456,15 @@ mod tests {
 
     #[test]
     fn fence_after_must_be_at_least_two_report_intervals() {
-        let said = "dynamic configuration: fence_after: 500 ms is too short; it must be at least twice report_interval (600 ms), \
+        let message = "dynamic configuration: fence_after: 500 ms is too short; it must be at least twice report_interval (600 ms), \
          or 0 to wait for the lease to expire";
         assert_eq!(
             errors(r#"{"report_interval": "300ms", "synchronous_mode": "on"}"#),
-            [said]
+            [message]
         );
         assert_eq!(
             errors(r#"{"report_interval": "300ms", "fence_after": "500ms"}"#),
-            [said]
+            [message]
         );
         assert!(settings(r#"{"report_interval": "300ms"}"#).is_ok());
     }

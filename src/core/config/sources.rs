@@ -197,7 +197,7 @@ fn unreadable(path: &Path, why: impl std::fmt::Display) -> Problem {
 
 fn variables(written: &mut Document, prefix: &str, env: &BTreeMap<String, String>) {
     let known = names();
-    let mut stores_told = Vec::new();
+    let mut reported_stores = Vec::new();
     for (variable, text) in env {
         let Some(name) = variable
             .strip_prefix(prefix)
@@ -221,9 +221,9 @@ fn variables(written: &mut Document, prefix: &str, env: &BTreeMap<String, String
             .map(|(section, _)| section.to_ascii_lowercase());
         let store = section.filter(|name| keys::find(name).is_some_and(|key| key.support == Support::Store));
         let message = match store {
-            Some(store) if stores_told.contains(&store) => continue,
+            Some(store) if reported_stores.contains(&store) => continue,
             Some(store) => {
-                stores_told.push(store);
+                reported_stores.push(store);
                 "is no longer needed: Matriarch uses built-in Raft instead of an external DCS".to_owned()
             }
             None => match nearest(name, known.keys().map(String::as_str)) {

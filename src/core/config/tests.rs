@@ -92,22 +92,22 @@ fn invalid_files_produce_the_recorded_errors() {
         }
         std::fs::write(dir.path().join("node.yml"), written).unwrap();
         let (loaded, problems) = load_all(dir.path(), &home());
-        let mut said: Vec<String> = problems
+        let mut messages: Vec<String> = problems
             .iter()
             .map(|problem| format!("error: {problem}"))
             .collect();
-        said.extend(
+        messages.extend(
             loaded
                 .into_iter()
                 .flat_map(|loaded| loaded.warnings)
                 .map(|text| format!("warning: {text}")),
         );
         let dir_text = dir.path().to_str().unwrap();
-        let said = said
+        let messages = messages
             .join("\n")
             .replace(&format!("{dir_text}/"), "")
             .replace(dir_text, "DIR");
-        write!(found, "== {title}\n{written}--\n{said}\n\n").unwrap();
+        write!(found, "== {title}\n{written}--\n{messages}\n\n").unwrap();
     }
     compare(&file, &found);
 }

@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn common_mistakes_are_explained() {
-        for (text, said) in [
+        for (text, message) in [
             (
                 "a:\n  b: 1\n\tc: 2\n",
                 "3: is not valid YAML: the line is indented with a tab. Hint: use spaces",
@@ -363,7 +363,7 @@ mod tests {
         ] {
             let found = json(text);
             assert!(
-                found.starts_with("test:") && found.ends_with(said),
+                found.starts_with("test:") && found.ends_with(message),
                 "{text:?}: {found}"
             );
         }

@@ -339,11 +339,11 @@ impl ArchiveKeeper {
         let known = self.known.complete.and_then(|complete| server.resolve(complete));
         let from = known.or_else(|| promoted.then(|| server.without_knowledge(self.known.before_demotion)));
         for file in std::mem::take(&mut server.unmarked) {
-            let is_owed = |from: WalEnd| match file {
+            let is_required = |from: WalEnd| match file {
                 WalFile::Segment(_, at) => at >= from.lsn,
                 _ => from.timeline < server.timeline,
             };
-            if from.is_some_and(is_owed) && store.enqueue(&file).await? {
+            if from.is_some_and(is_required) && store.enqueue(&file).await? {
                 server.queue.insert(file);
             }
         }
@@ -622,7 +622,10 @@ async fn is_readable<S: Store>(store: &mut S, server: &Server) -> Result<bool, S
 
 /// The highest timeline that any member has found in the archive.
 pub(super) fn highest_timeline(view: &View<'_>) -> Timeline {
-    let reports = view.heard.values().filter_map(|heard| heard.report.archive);
+    let reports = view
+        .reports
+        .values()
+        .filter_map(|received| received.report.archive);
     let ours = reports.filter(|report| Some(report.system_id) == view.state.system_id);
     ours.map(|report| report.highest).max().unwrap_or_default()
 }
@@ -654,12 +657,12 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<String> {
     let (holder, _) = view.state.primacy.last()?;
     // Its last report stays true if it has been silent since.
-    view.heard.get(holder)?.report.is_full_of_wal.then_some(())?;
+    view.reports.get(holder)?.report.is_full_of_wal.then_some(())?;
     let has_room = |member: &Member| {
         let other = &member.info.name;
         let is_fit = view
             .fresh(other)
-            .is_some_and(|heard| heard.report.unpromotable.is_none());
+            .is_some_and(|received| received.report.unpromotable.is_none());
         other != name && other != holder && !member.is_witness() && is_fit
     };
     let is_exempt = name == holder || switchover::preferred(view) == Some(name);

@@ -10,7 +10,7 @@
 //! Invariant: neither an empty directory nor stopped data is chosen while a member named in the configuration files
 //! may hold something better. How long its server takes to answer does not matter.
 
-use super::rules::{Verdict, propose, stand};
+use super::rules::{Verdict, propose, wait};
 use super::view::View;
 use crate::cluster::{Act, BootstrapOffer, MemberName, Role, WalEnd};
 use std::cmp::Reverse;
@@ -75,12 +75,12 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         let mut named = candidates.iter().filter(|one| one.is_called(view, given));
         restores && named.any(|one| !one.offer.restores)
     };
-    if let Some(stranger) = without
+    if let Some(unknown_name) = without
         .iter()
         .find(|given| !is_missing(given) && !is_replaced(given))
     {
         return Verdict::Wait(format!(
-            "cannot bootstrap without {stranger}: it is either reachable or not listed in any configuration file"
+            "cannot bootstrap without {unknown_name}: it is either reachable or not listed in any configuration file"
         ));
     }
     bootstrap_under_way(view)
@@ -104,19 +104,19 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     existing.sort_unstable();
     existing.dedup();
     if existing.len() > 1 {
-        return stand(
+        return wait(
             "members have data of different database clusters. Hint: move away the data directories that are not wanted",
         );
     }
     let mut missing = missing(view);
     missing.retain(|one| !without.iter().any(|given| one.matches_name(given)));
     if !missing.is_empty() && without.is_empty() && view.now.since(view.lead_since) < ALL_PRESENT_MS {
-        return stand("waiting for the other members, which may hold data");
+        return wait("waiting for the other members, which may hold data");
     }
     let mut serving = candidates.iter().filter(|one| one.serves);
     match (serving.next(), serving.next()) {
         (Some(one), Some(other)) => {
-            return stand(format!(
+            return wait(format!(
                 "{} and {} are both running a primary of the same database cluster. Hint: stop one of them",
                 one.name, other.name
             ));
@@ -133,7 +133,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     if let Some(standby) = candidates.iter().find(|one| one.offer.existing.is_some())
         && !candidates.iter().any(Candidate::is_primary)
     {
-        return stand(format!(
+        return wait(format!(
             "{} holds a standby's data. Hint: start the node of its primary first, or promote it manually before it joins",
             standby.name
         ));
@@ -152,7 +152,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
         });
     match chosen {
         Some(chosen) => propose_bootstrap(view, &candidates, chosen),
-        None => stand("no member can create the database cluster yet"),
+        None => wait("no member can create the database cluster yet"),
     }
 }
 
@@ -169,7 +169,7 @@ fn await_consent(restorer: &MemberName, candidates: &[Candidate<'_>]) -> Option<
         ("hold", "their")
     };
     let words: String = holders.iter().map(|name| format!(" --without {name}")).collect();
-    stand(format!(
+    wait(format!(
         "{restorer} would restore a backup (bootstrap.method), but {} {verb} data. Hint: `matriarch bootstrap{words}` proceeds \
          and replaces {them} data with the restored data",
         holders.join(" and ")
@@ -177,11 +177,11 @@ fn await_consent(restorer: &MemberName, candidates: &[Candidate<'_>]) -> Option<
 }
 
 fn candidates<'a>(view: &View<'a>) -> Vec<Candidate<'a>> {
-    let heard = view.heard;
+    let reports = view.reports;
     let candidate = |member: &'a crate::cluster::Member| {
         let name = &member.info.name;
         view.fresh(name)?;
-        let report = &heard.get(name)?.report;
+        let report = &reports.get(name)?.report;
         let offer = report.offer.as_ref()?;
         // A member with existing data is its primary, whatever its tags say.
         let may = !member.info.tags.nofailover || offer.existing.is_some();
@@ -210,7 +210,7 @@ fn propose_bootstrap(
         .iter()
         .find(|one| place(one.offer.end) > place(offer.end));
     if let Some(ahead) = ahead {
-        return stand(format!(
+        return wait(format!(
             "{} holds newer data than the former primary {name}. Hint: promote it manually, or move away the data directory \
              that is not wanted",
             ahead.name
@@ -253,14 +253,14 @@ impl Missing {
 /// Configuration files name addresses: an address is present once any member at it has reported, witnesses included.
 fn missing(view: &View<'_>) -> Vec<Missing> {
     let members = view.state.members.values();
-    let is_heard = |addr: &String| {
+    let has_reported = |addr: &String| {
         let mut members = view.state.members.values();
         members.any(|member| member.info.raft_addr == *addr && view.fresh(&member.info.name).is_some())
     };
     let joined = members.filter(|member| {
         let addr = &member.info.raft_addr;
         // A member is not missing if the node at its address reports under a new name.
-        view.fresh(&member.info.name).is_none() && (addr.is_empty() || !is_heard(addr))
+        view.fresh(&member.info.name).is_none() && (addr.is_empty() || !has_reported(addr))
     });
     let mut missing: Vec<Missing> = joined
         .map(|member| Missing {
@@ -272,10 +272,10 @@ fn missing(view: &View<'_>) -> Vec<Missing> {
         let mut members = view.state.members.values();
         members.any(|member| member.info.raft_addr == *addr)
     };
-    let mut strangers: Vec<&String> = view.partners.iter().filter(|addr| !knows(addr)).collect();
-    strangers.sort();
-    strangers.dedup();
-    missing.extend(strangers.into_iter().map(|addr| Missing {
+    let mut unknown_addresses: Vec<&String> = view.partners.iter().filter(|addr| !knows(addr)).collect();
+    unknown_addresses.sort();
+    unknown_addresses.dedup();
+    missing.extend(unknown_addresses.into_iter().map(|addr| Missing {
         name: None,
         addr: addr.clone(),
     }));
@@ -290,7 +290,7 @@ fn await_missing(missing: &[Missing]) -> Option<Verdict> {
         1 => ("it", "which may hold data"),
         _ => ("them", "which may hold data"),
     };
-    stand(format!(
+    wait(format!(
         "waiting for {}, {may}. Hint: start {them}; if there is no data to keep, `matriarch bootstrap{words}` proceeds without {them}",
         shown.join(" and ")
     ))
@@ -306,7 +306,7 @@ fn unread(view: &View<'_>) -> Option<Verdict> {
     let holds = report.postgres.as_ref().is_some_and(|it| it.system_id.is_some());
     let why = report.unpromotable.as_deref().or(report.activity.as_deref());
     let name = report.member();
-    stand(match (holds, why) {
+    wait(match (holds, why) {
         (true, why) => format!(
             "{name} holds data that cannot be adopted yet: {}",
             why.unwrap_or("its PostgreSQL has not responded")
@@ -328,7 +328,7 @@ fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
         } else {
             "is creating the database cluster"
         };
-        return stand(format!("{name} {does}"));
+        return wait(format!("{name} {does}"));
     }
     let over = view.failover_at();
     (view.now < over).then(|| {

@@ -66,8 +66,8 @@ pub fn is_nearly_ready(view: &View<'_>, name: &MemberName) -> bool {
         .member(name)
         .is_some_and(|member| member.fitness == Fitness::Fit);
     let streams =
-        |heard: &ReceivedReport| healthy_epoch(view).is_some_and(|epoch| streams(&heard.report, epoch));
-    check_eligibility(view, name, Checks::Essential).is_ok_and(|heard| is_fit || streams(heard))
+        |received: &ReceivedReport| healthy_epoch(view).is_some_and(|epoch| streams(&received.report, epoch));
+    check_eligibility(view, name, Checks::Essential).is_ok_and(|received| is_fit || streams(received))
 }
 
 /// Which checks a candidate must pass.
@@ -92,11 +92,13 @@ pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
 
 /// The order of candidates in every election, least first; `end` is where the member's WAL ends.
 pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl Ord + use<E> {
-    let postgres = view.fresh(name).and_then(|heard| heard.report.postgres.as_ref());
+    let postgres = view
+        .fresh(name)
+        .and_then(|received| received.report.postgres.as_ref());
     // Only a preference: roles are replicated, so usually all members are locked out, and one must become primary.
     let locked_out = postgres.is_some_and(|postgres| postgres.locked_out);
-    let is_impaired = view.fresh(name).is_some_and(|heard| {
-        heard
+    let is_impaired = view.fresh(name).is_some_and(|received| {
+        received
             .report
             .failure(&[Test::Login, Test::ClientLink], FAILED_MS)
             .is_some()
@@ -115,7 +117,7 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
 pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, bool, Reverse<i64>) {
     let lacking = view
         .fresh(name)
-        .map_or(0, |heard| heard.report.lacking_slots.len());
+        .map_or(0, |received| received.report.lacking_slots.len());
     let priority = view
         .state
         .member(name)
@@ -127,7 +129,7 @@ pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, bool, Re
 pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) -> String {
     let lacking = view
         .fresh(name)
-        .map(|heard| heard.report.lacking_slots.join(", "));
+        .map(|received| received.report.lacking_slots.join(", "));
     match lacking.unwrap_or_default().as_str() {
         "" => reason,
         slots => format!(
@@ -137,8 +139,8 @@ pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) ->
 }
 
 fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<Candidate, Refusal> {
-    let heard = check_eligibility(view, name, checks)?;
-    let found = check_standby(view, heard)?;
+    let received = check_eligibility(view, name, checks)?;
+    let found = check_standby(view, received)?;
     if checks == Checks::All {
         check_lag(view, &found)?;
         check_inherited(view, &found)?;
@@ -183,22 +185,22 @@ fn check_eligibility<'a>(
     if let Some(why) = super::collation::mismatch(view.state, name).filter(|_| checks == Checks::All) {
         return Err(refusal!("{why}"));
     }
-    let heard = view.fresh(name).ok_or_else(|| refusal!("it is unreachable"))?;
-    if heard.report.info.incarnation != member.info.incarnation {
+    let received = view.fresh(name).ok_or_else(|| refusal!("it is unreachable"))?;
+    if received.report.info.incarnation != member.info.incarnation {
         return Err(refusal!("its data directory is new and not registered yet"));
     }
-    if let Some(why) = &heard.report.unpromotable {
+    if let Some(why) = &received.report.unpromotable {
         return Err(refusal!("{why}"));
     }
     let counts = !view.state.sync.is_on() || view.state.sync.counts(name, member.info.incarnation);
     if !counts && checks == Checks::All && !sites::is_local_standby(view.state, view.settings, name) {
         return Err(refusal!("it is not in the synchronous set"));
     }
-    Ok(heard)
+    Ok(received)
 }
 
-fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, Refusal> {
-    let postgres = heard
+fn check_standby(view: &View<'_>, received: &ReceivedReport) -> Result<Candidate, Refusal> {
+    let postgres = received
         .report
         .postgres
         .as_ref()
@@ -223,7 +225,7 @@ fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, R
     let reached = last_lsn(postgres).ok_or_else(|| refusal!("its WAL position is not known yet"))?;
     let has_streamed = postgres.streamed_in.is_some();
     Ok(Candidate {
-        name: heard.report.member().clone(),
+        name: received.report.member().clone(),
         last_lsn: reached,
         has_streamed,
     })

@@ -26,7 +26,7 @@
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};
 use super::redo;
-use super::rules::{Verdict, next_timeline, prefers_restart, promote, propose, stand};
+use super::rules::{Verdict, next_timeline, prefers_restart, promote, propose, wait};
 use super::sites;
 use super::switchover;
 use super::sync;
@@ -48,7 +48,7 @@ const REDO_WAIT_MAX_MS: u64 = 5_000;
 /// A copy of the data that promised, and where its WAL ends.
 struct PromisedCopy<'a> {
     member: &'a Member,
-    heard: &'a ReceivedReport,
+    received: &'a ReceivedReport,
     end: WalEnd,
     /// How far it may have acknowledged commits: beyond `end` if its WAL is damaged.
     flushed: WalEnd,
@@ -78,8 +78,9 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
             && may_lead(view, member).is_some_and(is_readable)
     };
     let mut members = view.state.members.values();
-    let hope = is_provable(view) && members.any(|member| could_lead(view, member) || could_start(member));
-    hope.then_some(())?;
+    let can_elect =
+        is_provable(view) && members.any(|member| could_lead(view, member) || could_start(member));
+    can_elect.then_some(())?;
     let next = view.state.epoch.next();
     propose(
         Act::Fence { epoch: next },
@@ -93,10 +94,10 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
         return None;
     }
     if let Some(why) = withheld(view).filter(|_| is_provable(view)) {
-        return stand(format!("primary {name} is unavailable; {why}"));
+        return wait(format!("primary {name} is unavailable; {why}"));
     }
     let missing = missing(view, |name, copy| running_copy(view, name, copy));
-    stand(format!(
+    wait(format!(
         "failover is blocked: primary {name} is unavailable, and acknowledged commits could be lost. Hint: make one more of these \
             members available: {missing}"
     ))
@@ -107,8 +108,8 @@ pub(super) fn unavailable_holder<'a>(view: &'a View<'_>) -> Option<(&'a MemberNa
     view.state.sync.is_on().then_some(())?;
     let held = view.state.primacy.held()?;
     let is_silent = view.fresh(held.0).is_none() || is_silent(view, held.0) || view.is_overruled();
-    let away = is_silent || has_lost_contact(view) || refuses_connections(view, held.0, held.1);
-    (view.ended().is_some() || away || is_slow_to_exit(view)).then_some(held)
+    let is_unavailable = is_silent || has_lost_contact(view) || refuses_connections(view, held.0, held.1);
+    (view.ended().is_some() || is_unavailable || is_slow_to_exit(view)).then_some(held)
 }
 
 /// How long the holder must be silent before it may be fenced, milliseconds.
@@ -120,8 +121,10 @@ pub(super) fn limit_ms(view: &View<'_>) -> u64 {
 }
 
 fn is_silent(view: &View<'_>, name: &MemberName) -> bool {
-    let heard = view.heard.get(name).map_or(Moment(0), |heard| heard.at);
-    view.now.since(heard.max(view.lead_since).max(view.held_since)) >= limit_ms(view)
+    let received_at = view.reports.get(name).map_or(Moment(0), |received| received.at);
+    view.now
+        .since(received_at.max(view.lead_since).max(view.held_since))
+        >= limit_ms(view)
 }
 
 /// The holder reports, but for longer than any lease not as the holder: it does not receive the agreed state.
@@ -156,34 +159,34 @@ pub fn may_fence_early(state: &State, settings: &Settings) -> bool {
 /// one of the two nor a firewall between some members is mistaken for it.
 fn refuses_connections(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bool {
     let others = view.state.members.keys().filter(|name| *name != holder);
-    let heard: Vec<&ReceivedReport> = others.filter_map(|name| view.fresh(name)).collect();
-    let last_word = view.heard.get(holder).map_or(Moment(0), |heard| heard.at);
-    let sees = |heard: &&ReceivedReport| {
-        let postgres = heard.report.postgres.as_ref();
+    let reports: Vec<&ReceivedReport> = others.filter_map(|name| view.fresh(name)).collect();
+    let last_report_at = view.reports.get(holder).map_or(Moment(0), |received| received.at);
+    let is_refused = |received: &&ReceivedReport| {
+        let postgres = received.report.postgres.as_ref();
         let streams = postgres.is_some_and(|postgres| postgres.is_streaming());
-        let refused = heard.report.primary_node == Some((epoch, Reachability::Refuses));
-        refused && !streams && heard.at > last_word
+        let refused = received.report.primary_node == Some((epoch, Reachability::Refuses));
+        refused && !streams && received.at > last_report_at
     };
     may_fence_early(view.state, view.settings)
-        && 2 * heard.len() > view.partners.len()
-        && heard.iter().all(sees)
+        && 2 * reports.len() > view.partners.len()
+        && reports.iter().all(is_refused)
 }
 
 /// Whether two members have failed to connect to the holder's PostgreSQL since its last report, and none has succeeded. One alone may
 /// have a bad link itself. And if only the holder's daemon is silent, that may restart within the lease without the loss of a session.
 fn is_unreachable(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bool {
-    let last_word = view.heard.get(holder).map_or(Moment(0), |heard| heard.at);
+    let last_report_at = view.reports.get(holder).map_or(Moment(0), |received| received.at);
     let others = || view.state.members.keys().filter(|name| *name != holder);
-    let found = |heard: &ReceivedReport| {
-        heard
+    let found = |received: &ReceivedReport| {
+        received
             .report
             .primary_node
             .filter(|(of, _)| *of == epoch)
             .map(|(_, found)| found)
     };
     let reports = || others().filter_map(|name| view.fresh(name));
-    let witnesses = reports().filter(|heard| heard.at > last_word && found(heard).is_some());
-    reports().all(|heard| found(heard) != Some(Reachability::Answers))
+    let witnesses = reports().filter(|received| received.at > last_report_at && found(received).is_some());
+    reports().all(|received| found(received) != Some(Reachability::Answers))
         && witnesses.count() >= others().count().min(2)
 }
 
@@ -204,7 +207,9 @@ pub(super) fn is_sooner(view: &View<'_>) -> bool {
 /// Whether the holder's postmaster has crashed, and a standby can take over before the end of the epoch would be reported. Where a
 /// crashed primary is preferably restarted, that report is awaited.
 fn is_slow_to_exit(view: &View<'_>) -> bool {
-    let postgres = view.holding().and_then(|heard| heard.report.postgres.as_ref());
+    let postgres = view
+        .holding()
+        .and_then(|received| received.report.postgres.as_ref());
     postgres.is_some_and(|postgres| postgres.has_many_orphans)
         && may_fence_early(view.state, view.settings)
         && !prefers_restart(view)
@@ -220,7 +225,7 @@ fn can_replace(view: &View<'_>, is_soon: impl Fn(u64) -> bool) -> bool {
     let proves = |name: &MemberName, copy| name != last && running_copy(view, name, copy);
     let would_lead = |member: &&Member| member.info.name != *last && could_lead(view, member);
     let mut candidates = view.state.members.values().filter(would_lead);
-    let is_ready = |heard: &ReceivedReport| is_soon(redo::promotion_ms(heard));
+    let is_ready = |received: &ReceivedReport| is_soon(redo::promotion_ms(received));
     view.state.sync.is_on()
         && view.state.sync.met_by(proves)
         && candidates.any(|candidate| view.fresh(&candidate.info.name).is_some_and(is_ready))
@@ -231,16 +236,16 @@ fn should_await_promises(view: &View<'_>) -> bool {
     let waited = view.now.since(view.held_since.max(view.lead_since));
     let wait_ms = redo::restart_ms(view).map_or(0, |ms| (REDO_WAIT_FACTOR * ms).min(REDO_WAIT_MAX_MS));
     // A restart would cancel a switchover for which the clients have already been disconnected.
-    let is_asked =
+    let is_requested =
         switchover::preferred(view).is_some() && waited < view.with_distance(switchover::CANDIDATE_WAIT_MS);
     // An impaired primary is likely to be impaired again, and could then not be replaced before the cooldown has ended.
     let is_impaired = view
         .state
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.failover && asked.to.is_none())
+        .is_some_and(|switchover| switchover.failover && switchover.to.is_none())
         && waited < REDO_WAIT_MAX_MS;
-    waited < wait_ms && is_sooner(view) || (is_asked || is_impaired) && can_replace(view, |_| true)
+    waited < wait_ms && is_sooner(view) || (is_requested || is_impaired) && can_replace(view, |_| true)
 }
 
 /// The members of which one more must report to know what was acknowledged; `None` if enough report.
@@ -249,23 +254,23 @@ pub(super) fn missing_members(view: &View<'_>) -> Option<String> {
 }
 
 fn running_copy(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>) -> bool {
-    let heard = view
+    let received = view
         .fresh(name)
-        .filter(|heard| copy.is_some() && heard.report.info.incarnation == copy);
+        .filter(|received| copy.is_some() && received.report.info.incarnation == copy);
     // A promise is written to the Raft directory, and changes files in the data directory.
-    let can_write = |heard: &ReceivedReport| heard.report.failure(&Test::OF_DISKS, FAILED_MS).is_none();
-    heard.is_some_and(|heard| can_write(heard) && (is_standby(heard) || is_readable(heard)))
+    let can_write = |received: &ReceivedReport| received.report.failure(&Test::OF_DISKS, FAILED_MS).is_none();
+    received.is_some_and(|received| can_write(received) && (is_standby(received) || is_readable(received)))
 }
 
 /// Its server is down, and the end of its WAL can be read from disk.
-fn is_readable(heard: &ReceivedReport) -> bool {
+fn is_readable(received: &ReceivedReport) -> bool {
     let down = |state| matches!(state, PostgresState::Stopped | PostgresState::Crashed);
-    let postgres = heard.report.postgres.as_ref();
+    let postgres = received.report.postgres.as_ref();
     postgres.is_some_and(|p| p.system_id.is_some() && down(p.state))
 }
 
-pub(super) fn is_standby(heard: &ReceivedReport) -> bool {
-    let postgres = heard.report.postgres.as_ref();
+pub(super) fn is_standby(received: &ReceivedReport) -> bool {
+    let postgres = received.report.postgres.as_ref();
     postgres.is_some_and(|p| p.role == Role::Replica && p.state == PostgresState::Running)
 }
 
@@ -284,7 +289,7 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
         && (!view.state.collation_mismatches.contains_key(name) || switchover::preferred(view) == Some(name));
     let counts = may && has_agreed_history(view, member);
     view.fresh(name)
-        .filter(|heard| counts && heard.report.unpromotable.is_none())
+        .filter(|received| counts && received.report.unpromotable.is_none())
 }
 
 /// Whether the member's WAL can be compared with that of the others by its end. A copy outside the quorums proves nothing about
@@ -304,7 +309,7 @@ fn awaited_at_preferred_site<'a>(view: &'a View<'_>, epoch: Epoch) -> Option<&'a
     (view.now.since(view.held_since) < view.with_distance(PREFERRED_SITE_WAIT_MS)).then_some(())?;
     let is_on_time = |name| {
         view.fresh(name)
-            .is_some_and(|heard| view.now.since(heard.at) < view.max_report_age_ms())
+            .is_some_and(|received| view.now.since(received.at) < view.max_report_age_ms())
     };
     let able = view
         .state
@@ -322,14 +327,14 @@ fn is_in_a_quorum(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>)
     view.state.sync.counts(name, copy) || view.state.sync.quorums.iter().any(wrote)
 }
 
-fn missing(view: &View<'_>, heard: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> String {
+fn missing(view: &View<'_>, received: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> String {
     let unmet = view
         .state
         .sync
         .quorums
         .iter()
-        .find(|quorum| !quorum.met_by(&heard));
-    let names = unmet.map(|quorum| quorum.lacks(&heard)).unwrap_or_default();
+        .find(|quorum| !quorum.met_by(&received));
+    let names = unmet.map(|quorum| quorum.lacks(&received)).unwrap_or_default();
     let names: Vec<&str> = names.iter().map(MemberName::as_str).collect();
     if names.is_empty() {
         "any member that can be promoted".to_owned()
@@ -342,18 +347,18 @@ fn missing(view: &View<'_>, heard: impl Fn(&MemberName, Option<Incarnation>) -> 
 /// member that is gone would be as true, but its copy cannot be elected, and any set that meets the quorums is
 /// enough.
 fn promise<'a>(view: &'a View<'_>, name: &MemberName, epoch: Epoch) -> Option<(&'a ReceivedReport, Promise)> {
-    let heard = view.fresh(name)?;
-    let same = heard.report.info.incarnation == view.state.member(name)?.info.incarnation;
-    let promise = heard
+    let received = view.fresh(name)?;
+    let same = received.report.info.incarnation == view.state.member(name)?.info.incarnation;
+    let promise = received
         .report
         .promise
         .filter(|promise| promise.epoch == epoch && same)?;
-    Some((heard, promise))
+    Some((received, promise))
 }
 
 fn promised(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>, epoch: Epoch) -> bool {
     promise(view, name, epoch)
-        .is_some_and(|(heard, _)| copy.is_some() && heard.report.info.incarnation == copy)
+        .is_some_and(|(received, _)| copy.is_some() && received.report.info.incarnation == copy)
 }
 
 pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
@@ -365,12 +370,12 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         .values()
         .filter(|member| has_agreed_history(view, member))
         .filter_map(|member| {
-            let (heard, promise) = promise(view, &member.info.name, epoch)?;
+            let (received, promise) = promise(view, &member.info.name, epoch)?;
             let end = super::wal_check::usable_end(view, &promise);
             let lsn = promise.damaged_until.unwrap_or(end.lsn);
             Some(PromisedCopy {
                 member,
-                heard,
+                received,
                 end,
                 flushed: WalEnd { lsn, ..end },
             })
@@ -379,9 +384,9 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     candidates.sort_by_key(|candidate| rank(view, &candidate.member.info.name, candidate.end));
     let first = candidates
         .iter()
-        .find(|candidate| has_everything(view, &candidates, candidate))?;
+        .find(|candidate| has_all_commits(view, &candidates, candidate))?;
     let able = |candidate: &&PromisedCopy<'_>| {
-        could_lead(view, candidate.member) && has_everything(view, &candidates, candidate)
+        could_lead(view, candidate.member) && has_all_commits(view, &candidates, candidate)
     };
     let preferred = switchover::preferred(view);
     let best = candidates.iter().filter(able);
@@ -390,7 +395,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         if let Some(awaited) =
             awaited_at_preferred_site(view, epoch).filter(|_| !sites::is_preferred(view, name))
         {
-            return stand(format!(
+            return wait(format!(
                 "waiting for the WAL position of {awaited}, which is at the preferred site"
             ));
         }
@@ -406,15 +411,15 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         return promote(view, &candidate, reason);
     }
     let owner = |candidate: &&PromisedCopy<'_>| {
-        candidate.member.info.name == *holder && has_everything(view, &candidates, candidate)
+        candidate.member.info.name == *holder && has_all_commits(view, &candidates, candidate)
     };
     if candidates
         .iter()
         .find(owner)
-        .is_some_and(|candidate| can_restart(view, candidate.heard))
+        .is_some_and(|candidate| can_restart(view, candidate.received))
     {
         if should_await_promises(view) {
-            return stand(format!(
+            return wait(format!(
                 "{holder} has all commits, but a standby should take over; waiting for the standbys to stop streaming from it"
             ));
         }
@@ -422,7 +427,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         return restart(view, holder, reason);
     }
     let name = &first.member.info.name;
-    stand(
+    wait(
         withheld(view)
             .unwrap_or_else(|| format!("{name} has all acknowledged commits but cannot be promoted now")),
     )
@@ -431,7 +436,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
 /// Whether the copies whose WAL is no longer than this one's share a copy with every set that could have acknowledged. Then its
 /// WAL contains every acknowledged commit. It must also reach what an election before it required: the copy that was elected then
 /// may have lost WAL since. And no quorum covers the inherited WAL.
-fn has_everything(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &PromisedCopy<'_>) -> bool {
+fn has_all_commits(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &PromisedCopy<'_>) -> bool {
     view.state.min_wal.max(view.state.inherited_wal) <= Some(candidate.end)
         && view.state.sync.met_by(|name, copy| {
             let same = |other: &&PromisedCopy<'_>| {
@@ -464,9 +469,9 @@ pub(super) fn elect(view: &View<'_>, name: &MemberName, reason: String) -> Optio
 pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     view.state.primacy.fencing()?;
     let (holder, _) = view.state.primacy.last()?;
-    let heard = view.fresh(holder)?;
+    let received = view.fresh(holder)?;
     let waited = view.now.since(view.held_since.max(view.lead_since)) >= view.with_distance(PROOF_WAIT_MS);
-    (waited && can_restart(view, heard) && !should_await_promises(view)).then_some(())?;
+    (waited && can_restart(view, received) && !should_await_promises(view)).then_some(())?;
     restart(
         view,
         holder,
@@ -474,13 +479,13 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     )
 }
 
-fn can_restart(view: &View<'_>, heard: &ReceivedReport) -> bool {
+fn can_restart(view: &View<'_>, received: &ReceivedReport) -> bool {
     let (confirmed, last) = (view.state.is_confirmed(), view.state.primacy.last());
-    let ended = matches!(heard.report.epoch_claim, EpochClaim::Ended { epoch, .. } if last.is_some_and(|(_, held)| held == epoch));
+    let ended = matches!(received.report.epoch_claim, EpochClaim::Ended { epoch, .. } if last.is_some_and(|(_, held)| held == epoch));
     // A holder that never began its epoch has promised not to.
-    let promised = heard.report.promise.map(|promise| promise.epoch);
+    let promised = received.report.promise.map(|promise| promise.epoch);
     let over = ended || promised.is_some() && promised == view.state.primacy.fencing();
-    let there = view.fresh(heard.report.member()).is_some() && heard.report.unpromotable.is_none();
+    let there = view.fresh(received.report.member()).is_some() && received.report.unpromotable.is_none();
     confirmed && over && there
 }
 
@@ -492,7 +497,7 @@ fn restart(view: &View<'_>, name: &MemberName, reason: String) -> Option<Verdict
     propose(act, reason)
 }
 
-pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
+pub(super) fn await_standbys(view: &View<'_>) -> Option<Verdict> {
     let epoch = view.state.primacy.fencing()?;
     let has = |name| promise(view, name, epoch).map(|(_, promise)| promise.end);
     let furthest = view.state.members.keys().filter_map(has).max();
@@ -502,7 +507,7 @@ pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
         .filter(|required| furthest.is_some_and(|end| end < *required))
     {
         let (holder, _) = view.state.primacy.last()?;
-        return stand(format!(
+        return wait(format!(
             "failover is blocked: no reachable member has the WAL up to {}. Hint: start {holder}",
             required.lsn
         ));
@@ -513,7 +518,7 @@ pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
     let missing = missing(view, |name, copy| {
         promised(view, name, copy, epoch) && is_intact(name)
     });
-    stand(format!(
+    wait(format!(
         "failover (epoch {epoch}) is waiting for one more of these members to stop streaming and report its WAL position: {missing}"
     ))
 }

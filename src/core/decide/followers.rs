@@ -12,10 +12,10 @@ pub const UNFIT_AFTER_MS: u64 = 10_000;
 fn is_follower(view: &View<'_>, name: &MemberName, epoch: Epoch) -> bool {
     let limit = view.settings.maximum_lag_on_failover;
     view.fresh(name)
-        .is_some_and(|heard| follows(&heard.report, epoch, view.primary_position(), limit))
+        .is_some_and(|received| follows(&received.report, epoch, view.primary_position(), limit))
 }
 
-pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
+pub(super) fn became_unfit(view: &View<'_>) -> Option<Verdict> {
     let epoch = healthy_epoch(view)?;
     let (holder, _) = view.state.primacy.held()?;
     let settled = view.lead_since.max(view.held_since).plus(UNFIT_AFTER_MS);
@@ -26,9 +26,9 @@ pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
             && member.fitness == Fitness::Fit
             && !is_follower(view, &member.info.name, epoch)
             && view
-                .heard
+                .reports
                 .get(&member.info.name)
-                .is_none_or(|heard| view.now.since(heard.followed_at) >= UNFIT_AFTER_MS)
+                .is_none_or(|received| view.now.since(received.followed_at) >= UNFIT_AFTER_MS)
     })?;
     let why =
         format!("it has been lagging or not replicating from the primary (epoch {epoch}) for at least 10 s");
@@ -42,11 +42,11 @@ pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
     )
 }
 
-pub(super) fn regained_right(view: &View<'_>) -> Option<Verdict> {
+pub(super) fn became_fit(view: &View<'_>) -> Option<Verdict> {
     let epoch = healthy_epoch(view)?;
     let (holder, _) = view.state.primacy.held()?;
     // In failsafe mode the primary asks the members that it knows: no other one may ever be promoted.
-    let known = view.fresh(holder).map(|heard| heard.report.revision);
+    let known = view.fresh(holder).map(|received| received.report.revision);
     let knows_all = !view.settings.failsafe_mode || known >= Some(view.state.revision);
     let member = view.state.members.values().filter(|_| knows_all).find(|member| {
         let name = &member.info.name;

@@ -105,10 +105,12 @@ pub(crate) fn act_text(act: &Act) -> String {
             None => "synchronous replication is off".to_owned(),
         },
         Act::SettleQuorum { epoch, serial } => format!("change {serial} of epoch {epoch} is settled"),
-        Act::RequestSwitchover(asked) => format!("record a {}", asked.word()),
+        Act::RequestSwitchover(switchover) => format!("record a {}", switchover.word()),
         Act::BeginSwitchover { epoch, to } => format!("begin the switchover of epoch {epoch} to {to}"),
         Act::Resumed { since } => format!("the pause that ended at revision {since} is over"),
-        Act::CancelSwitchover { asked } => format!("forget what was asked at revision {asked}"),
+        Act::CancelSwitchover { asked: switchover } => {
+            format!("forget what was asked at revision {switchover}")
+        }
     }
 }
 
@@ -147,8 +149,8 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
         }
         "slots" => {
             let is_primary = scenario.local.process == Process::Up(Some(Role::Primary));
-            let heard = scenario.heard.values();
-            let ages = heard.map(|heard| (heard.report.member(), scenario.now.since(heard.at)));
+            let received = scenario.heard.values();
+            let ages = received.map(|received| (received.report.member(), scenario.now.since(received.at)));
             let mut last_heard = LastHeard::default();
             last_heard.look(&scenario.state, ages, scenario.now, scenario.now);
             let (me, now) = (&scenario.local.me, scenario.now);
@@ -160,7 +162,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
                 &last_heard,
                 now,
             );
-            let reports = scenario.heard.values().map(|heard| &heard.report);
+            let reports = scenario.heard.values().map(|received| &received.report);
             let reached = slots::reached(&slots.keep, scenario.state.timeline(), reports);
             let names =
                 |names: &[MemberName]| names.iter().map(|name| format!(" {name}")).collect::<String>();
@@ -176,7 +178,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
         }
         // The member with Raft id 2 leads.
         "leader-successor" => {
-            let reports = Vec::from_iter(scenario.heard.values().map(|heard| &heard.report));
+            let reports = Vec::from_iter(scenario.heard.values().map(|received| &received.report));
             let successor = super::sites::leader_successor(view.state, &reports, 2, &[1, 2, 3]);
             format!("{successor:?}, costs {:?}", super::sites::leader_costs(&view))
         }

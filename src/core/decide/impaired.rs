@@ -37,13 +37,13 @@ pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
     let found = impairment(view)?;
     let to = successor(view, found.test).ok()?.member().clone();
     let reason = format!("primary {holder} is impaired: {}; replacing it", found.detail);
-    let asked = Switchover {
+    let switchover = Switchover {
         failover: !needs_switchover(view, found.test),
         from: Some(holder.clone()),
         under_way: Some(SwitchoverUnderWay { epoch, to }),
         ..Switchover::default()
     };
-    propose(Act::RequestSwitchover(asked), reason)
+    propose(Act::RequestSwitchover(switchover), reason)
 }
 
 /// Why an impaired primary is not replaced.
@@ -91,8 +91,8 @@ fn standbys<'a>(view: &'a View<'_>) -> impl Iterator<Item = &'a Report> {
     });
     let reports = able.filter_map(|member| view.fresh(&member.info.name));
     reports
-        .filter(|heard| fence::is_standby(heard))
-        .map(|heard| &heard.report)
+        .filter(|received| fence::is_standby(received))
+        .map(|received| &received.report)
 }
 
 /// Whether two or more standbys reach each other, and none has reached the primary for `ms`.
@@ -114,7 +114,7 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
         .state
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.under_way.is_some());
+        .is_some_and(|switchover| switchover.under_way.is_some());
     let is_overdue =
         is_under_way && view.now.since(view.switchover_since) >= view.with_distance(SWITCHOVER_MS);
     test == Test::ClientLink && !(is_overdue && view.state.sync.is_on())
@@ -133,9 +133,11 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
     let under_way = state
         .switchover
         .as_ref()
-        .filter(|asked| asked.under_way.is_some());
-    if let Some(asked) = under_way.filter(|asked| asked.failover || needs_switchover(view, test)) {
-        return Err(refusal!("a {} is already in progress", asked.word()));
+        .filter(|switchover| switchover.under_way.is_some());
+    if let Some(switchover) =
+        under_way.filter(|switchover| switchover.failover || needs_switchover(view, test))
+    {
+        return Err(refusal!("a {} is already in progress", switchover.word()));
     }
     let has_failed = state
         .impaired_timeline
@@ -183,7 +185,7 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
             .into_iter()
             .filter_map(|candidate| view.fresh(&candidate.name));
         return reports
-            .map(|heard| &heard.report)
+            .map(|received| &received.report)
             .filter(is_sound)
             .find(is_ready)
             .ok_or_else(none);
@@ -212,18 +214,22 @@ pub fn is_stuck(primary: &Report) -> bool {
 /// of the synchronous modes, or an asynchronous primary that no longer commits.
 pub(super) fn is_overruled(view: &View<'_>) -> bool {
     let check = || {
-        let asked = view.state.switchover.as_ref().filter(|asked| asked.failover)?;
+        let switchover = view
+            .state
+            .switchover
+            .as_ref()
+            .filter(|switchover| switchover.failover)?;
         let (holder, epoch) = view.state.primacy.held()?;
         // A standby leader is replaced without its help anyway.
-        (asked.of(epoch).is_some() && view.ended().is_none() && !view.state.primacy.is_standby())
+        (switchover.of(epoch).is_some() && view.ended().is_none() && !view.state.primacy.is_standby())
             .then_some(())?;
-        let primary = &view.heard.get(holder)?.report;
+        let primary = &view.reports.get(holder)?.report;
         let is_hopeless = primary.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
-            || asked.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()
+            || switchover.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()
             || is_cut_off(view, FAILED_MS)
             || view.now.since(view.switchover_since) >= STEP_DOWN_MS;
         Some(match view.state.sync.is_on() {
-            _ if asked.accept_loss => is_hopeless,
+            _ if switchover.accept_loss => is_hopeless,
             true => is_hopeless && fence::is_provable(view),
             false => is_stuck(primary),
         })
@@ -254,6 +260,10 @@ pub(super) fn is_suspect(view: &View<'_>, stalled_ms: u64) -> bool {
     // The self-tests need this long to notice.
     let is_early = stalled_ms < FAILED_MS + 1_000 && sound().count() >= 2;
     let is_replaceable = successor(view, Test::ReplicationLink).is_ok();
-    let is_ending = view.state.switchover.as_ref().is_some_and(|asked| asked.failover);
+    let is_ending = view
+        .state
+        .switchover
+        .as_ref()
+        .is_some_and(|switchover| switchover.failover);
     is_early || is_disk_slow && sound().any(has_link) || is_cut_off(view, 0) && (is_replaceable || is_ending)
 }

@@ -96,7 +96,7 @@ mod tests {
         for line in script.lines() {
             scenario.apply_line(line.trim());
         }
-        let reports = scenario.heard.values().map(|heard| &heard.report);
+        let reports = scenario.heard.values().map(|received| &received.report);
         not_me(
             &name("c"),
             &name("a"),

@@ -5,7 +5,7 @@
 //! in the table, and an epoch whose fence is committed is always completed.
 
 use super::fence;
-use super::rules::{Verdict, propose, stand};
+use super::rules::{Verdict, propose, wait};
 use super::view::View;
 use crate::cluster::{Act, Pause};
 
@@ -14,15 +14,16 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
     let Pause::Ending { since } = view.state.pause else {
         return None;
     };
-    let rearmed = |heard: &super::view::ReceivedReport| heard.report.rearmed.is_some_and(|at| at >= since);
+    let rearmed =
+        |received: &super::view::ReceivedReport| received.report.rearmed.is_some_and(|at| at >= since);
     let over = view.ended().is_some() || view.state.system_id.is_none();
     let (why, proved) = match view.holding() {
-        Some(heard) => (
+        Some(received) => (
             format!(
                 "{} confirmed the end of the pause, and will stop if its lease expires",
-                heard.report.member()
+                received.report.member()
             ),
-            rearmed(heard),
+            rearmed(received),
         ),
         None => ("the primary has stopped".to_owned(), over),
     };
@@ -34,28 +35,28 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
 /// agreed state, such as the synchronous set.
 pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
     let ending = matches!(view.state.pause, Pause::Ending { .. });
-    let heard = view
+    let received = view
         .holding()
         .filter(|_| ending && fence::unavailable_holder(view).is_none())?;
-    stand(format!(
+    wait(format!(
         "waiting for primary {} to confirm the end of the pause",
-        heard.report.member()
+        received.report.member()
     ))
 }
 
 /// Takes no action while the primary does not serve, unless an operator's switchover is under way.
 pub(super) fn paused(view: &View<'_>) -> Option<Verdict> {
-    let ordered = view
+    let is_requested = view
         .state
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.under_way.is_some());
-    (view.state.pause.is_on() && !ordered).then_some(())?;
+        .is_some_and(|switchover| switchover.under_way.is_some());
+    (view.state.pause.is_on() && !is_requested).then_some(())?;
     let (holder, _) = view.state.primacy.held()?;
-    let is_well =
+    let is_healthy =
         view.ended().is_none() && view.holding().is_some() && fence::unavailable_holder(view).is_none();
-    (!is_well).then_some(())?;
-    stand(format!(
+    (!is_healthy).then_some(())?;
+    wait(format!(
         "primary {holder} is unavailable; automatic failover is disabled because the cluster is paused"
     ))
 }

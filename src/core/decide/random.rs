@@ -5,7 +5,7 @@ use crate::cluster::{Command, Outcome, Revision, Vote, apply};
 use proptest::prelude::*;
 
 /// Statements about a member that holds data.
-const OF_A_MEMBER: &[&str] = &[
+const MEMBER_STATEMENTS: &[&str] = &[
     "age=0",
     "age=600",
     "age=601",
@@ -58,7 +58,7 @@ const OF_A_MEMBER: &[&str] = &[
 ];
 
 /// Statements about the cluster, its settings and the time.
-const OF_THE_REST: &[&str] = &[
+const CLUSTER_STATEMENTS: &[&str] = &[
     "time: +1",
     "time: +599",
     "time: +1000",
@@ -96,7 +96,7 @@ const OF_THE_REST: &[&str] = &[
 ];
 
 /// Statements about the local node.
-const OF_ITSELF: &[&str] = &[
+const LOCAL_STATEMENTS: &[&str] = &[
     "local: me=a",
     "local: me=b",
     "local: me=c",
@@ -133,7 +133,7 @@ const OF_ITSELF: &[&str] = &[
 ];
 
 /// Initial scenarios; `d` is a witness.
-const BEGINNINGS: &[&str] = &[
+const INITIAL_SCENARIOS: &[&str] = &[
     "members: a b c d",
     "members: a b c d",
     "members: a b c d",
@@ -154,14 +154,14 @@ const HISTORIES: &[&str] = &[
 pub(crate) fn any_script() -> impl Strategy<Value = String> {
     let member = (
         prop::sample::select(vec!["a", "b", "c"]),
-        prop::sample::select(OF_A_MEMBER),
+        prop::sample::select(MEMBER_STATEMENTS),
     )
         .prop_map(|(name, words)| format!("{name}: {words}"));
-    let rest = prop::sample::select(OF_THE_REST).prop_map(str::to_owned);
+    let rest = prop::sample::select(CLUSTER_STATEMENTS).prop_map(str::to_owned);
     let line = prop_oneof![3 => member, 1 => rest];
-    let itself = prop::sample::select(OF_ITSELF).prop_map(str::to_owned);
+    let itself = prop::sample::select(LOCAL_STATEMENTS).prop_map(str::to_owned);
     (
-        prop::sample::select(BEGINNINGS),
+        prop::sample::select(INITIAL_SCENARIOS),
         prop::sample::select(HISTORIES),
         prop::collection::vec(line, 0..24),
         prop::collection::vec(itself, 0..12),

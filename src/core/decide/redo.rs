@@ -15,11 +15,11 @@ const MARGIN_MS: u64 = 300;
 /// its redo position. Until the end of its WAL has been read, the furthest standby's position is used.
 pub(super) fn restart_ms(view: &View<'_>) -> Option<u64> {
     let (holder, epoch) = view.state.primacy.last()?;
-    let heard = view
+    let received = view
         .fresh(holder)
-        .filter(|heard| heard.report.unpromotable.is_none())?;
-    let redo = heard.report.postgres.as_ref()?.redo?;
-    match heard.report.epoch_claim {
+        .filter(|received| received.report.unpromotable.is_none())?;
+    let redo = received.report.postgres.as_ref()?.redo?;
+    match received.report.epoch_claim {
         EpochClaim::Ended { epoch: of, end, .. } if of == epoch => {
             let end = end.map(|end| end.lsn).or_else(|| furthest_standby(view))?;
             Some(RESTART_MS + replay_ms(redo, end))
@@ -29,15 +29,15 @@ pub(super) fn restart_ms(view: &View<'_>) -> Option<u64> {
 }
 
 fn furthest_standby(view: &View<'_>) -> Option<Lsn> {
-    let heard = view.state.members.keys().filter_map(|name| view.fresh(name));
-    heard
-        .filter_map(|heard| last_lsn(heard.report.postgres.as_ref()?))
+    let reports = view.state.members.keys().filter_map(|name| view.fresh(name));
+    reports
+        .filter_map(|received| last_lsn(received.report.postgres.as_ref()?))
         .max()
 }
 
 /// How long a standby would take to replay what it has received before its promotion completes.
-pub(super) fn promotion_ms(heard: &ReceivedReport) -> u64 {
-    let postgres = heard.report.postgres.as_ref();
+pub(super) fn promotion_ms(latest: &ReceivedReport) -> u64 {
+    let postgres = latest.report.postgres.as_ref();
     postgres
         .and_then(|postgres| postgres.replayed.zip(postgres.received))
         .map_or(0, |(replayed, received)| replay_ms(replayed, received))

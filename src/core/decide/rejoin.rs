@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    fn judged(local: WalEnd, fork: Option<crate::cluster::Fork>, reached: Option<Timeline>) -> Rejoin {
+    fn decided(local: WalEnd, fork: Option<crate::cluster::Fork>, reached: Option<Timeline>) -> Rejoin {
         rejoin(&history(), &past(&MemberName::from("c"), local, fork, reached))
     }
 
@@ -184,15 +184,18 @@ mod tests {
                 switch: Lsn(switch),
             })
         };
-        assert!(matches!(judged(end(3, 150), fork(1, 90), None), Rejoin::Clone(_)));
-        assert_eq!(judged(end(3, 150), fork(1, 100), None), Rejoin::Follow);
+        assert!(matches!(
+            decided(end(3, 150), fork(1, 90), None),
+            Rejoin::Clone(_)
+        ));
+        assert_eq!(decided(end(3, 150), fork(1, 100), None), Rejoin::Follow);
         // A fork at the same position is still another timeline if this copy never followed there.
         assert!(matches!(
-            judged(end(3, 150), fork(1, 100), Some(Timeline(1))),
+            decided(end(3, 150), fork(1, 100), Some(Timeline(1))),
             Rejoin::Clone(_)
         ));
         assert_eq!(
-            judged(end(3, 150), fork(1, 100), Some(Timeline(3))),
+            decided(end(3, 150), fork(1, 100), Some(Timeline(3))),
             Rejoin::Follow
         );
     }
@@ -225,7 +228,7 @@ mod tests {
     #[test]
     fn a_prefix_follows() {
         for local in [end(1, 50), end(1, 100), end(3, 150), end(3, 200), end(5, 900)] {
-            assert_eq!(judged(local, None, None), Rejoin::Follow, "{local:?}");
+            assert_eq!(decided(local, None, None), Rejoin::Follow, "{local:?}");
         }
     }
 
@@ -233,7 +236,7 @@ mod tests {
     fn wal_beyond_the_fork_point_requires_a_rewind() {
         for local in [end(1, 101), end(3, 201)] {
             assert!(
-                matches!(judged(local, None, None), Rejoin::Rewind(_)),
+                matches!(decided(local, None, None), Rejoin::Rewind(_)),
                 "{local:?}"
             );
         }
@@ -242,7 +245,10 @@ mod tests {
     #[test]
     fn an_unknown_timeline_requires_a_clone() {
         for local in [end(2, 50), end(4, 150), end(6, 1)] {
-            assert!(matches!(judged(local, None, None), Rejoin::Clone(_)), "{local:?}");
+            assert!(
+                matches!(decided(local, None, None), Rejoin::Clone(_)),
+                "{local:?}"
+            );
         }
     }
 

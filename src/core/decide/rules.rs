@@ -166,7 +166,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         name: "restart-requested",
         description: "The primary stopped for a requested restart, or for a cutover that was abandoned: start it again.",
-        evaluate: restart_asked,
+        evaluate: restart_requested,
         is_stuck: false,
     },
     Rule {
@@ -178,7 +178,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         name: "promote-caught-up",
         description: "The primary stopped, and a standby has received all of its WAL: promote that standby without data loss.",
-        evaluate: has_every_byte,
+        evaluate: promote_caught_up,
         is_stuck: false,
     },
     Rule {
@@ -210,7 +210,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         name: "await-standbys",
         description: "Too few standbys have stopped streaming from the failed primary and reported their WAL positions: wait for more.",
-        evaluate: fence::proof_wanting,
+        evaluate: fence::await_standbys,
         is_stuck: true,
     },
     Rule {
@@ -229,20 +229,20 @@ pub const RULES: &[Rule] = &[
     Rule {
         name: "remove-member",
         description: "An operator removed a member, and it is no longer in a synchronous set: complete the removal.",
-        evaluate: upkeep::take_out,
+        evaluate: upkeep::remove_member,
         is_stuck: false,
     },
     Rule {
         name: "standby-unfit",
         description: "A standby has been unreachable, lagging or not replicating from a running primary for 10 s: exclude it \
             from promotion.",
-        evaluate: followers::lost_right,
+        evaluate: followers::became_unfit,
         is_stuck: false,
     },
     Rule {
         name: "standby-fit",
         description: "A standby has caught up with the primary: make it eligible for promotion again.",
-        evaluate: followers::regained_right,
+        evaluate: followers::became_fit,
         is_stuck: false,
     },
     Rule {
@@ -255,7 +255,7 @@ pub const RULES: &[Rule] = &[
         name: "await-promotion",
         description: "The elected primary is reachable but has not started as primary: wait, then transfer Raft leadership in \
             case it cannot receive this leader's responses.",
-        evaluate: rising,
+        evaluate: await_promotion,
         is_stuck: true,
     },
     Rule {
@@ -386,7 +386,7 @@ pub fn needs_upgrade(state: &State, act: &Act) -> Option<String> {
     ))
 }
 
-pub(super) fn stand(reason: impl Into<String>) -> Option<Verdict> {
+pub(super) fn wait(reason: impl Into<String>) -> Option<Verdict> {
     Some(Verdict::Wait(reason.into()))
 }
 
@@ -433,12 +433,12 @@ pub(crate) fn next_timeline(view: &View<'_>) -> Timeline {
 
 /// Only while the node reports and can be primary: if it fails on the way, it is treated like any other primary that
 /// ended its epoch.
-fn restart_asked(view: &View<'_>) -> Option<Verdict> {
-    let (heard, _, why) = view.ended()?;
+fn restart_requested(view: &View<'_>) -> Option<Verdict> {
+    let (received, _, why) = view.ended()?;
     let (holder, epoch) = view.state.primacy.held()?;
     view.fresh(holder)?;
-    let can = view.state.is_confirmed() && heard.report.unpromotable.is_none();
-    (can && heard.report.again == Some(epoch)).then_some(())?;
+    let can = view.state.is_confirmed() && received.report.unpromotable.is_none();
+    (can && received.report.again == Some(epoch)).then_some(())?;
     let act = Act::Restart {
         member: holder.clone(),
         epoch: view.state.epoch.next(),
@@ -446,8 +446,8 @@ fn restart_asked(view: &View<'_>) -> Option<Verdict> {
     propose(act, format!("{holder} stopped ({why}) in order to restart"))
 }
 
-fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
-    let (heard, end, why) = view.ended()?;
+fn promote_caught_up(view: &View<'_>) -> Option<Verdict> {
+    let (received, end, why) = view.ended()?;
     let end = end?;
     view.state.is_confirmed().then_some(())?;
     let (complete, partial): (Vec<_>, Vec<_>) =
@@ -459,12 +459,12 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
         restart_ms.is_some_and(|restart_ms| redo::is_clearly_sooner(restart_ms, promotion_ms))
     };
     let candidate = complete.into_iter().find(|c| c.has_streamed && !is_late(c))?;
-    if stays_after_crash(view, heard, &candidate) {
+    if stays_after_crash(view, received, &candidate) {
         return None;
     }
     // The first standby to report all WAL is not always the preferred one: the others' reports arrive within
     // milliseconds.
-    let ended_at = heard.ended_at.unwrap_or(heard.at);
+    let ended_at = received.ended_at.unwrap_or(received.at);
     let preferred = partial.iter().find(|c| {
         preference(view, &c.name) < preference(view, &candidate.name)
             && awaits_final_positions(view, ended_at, |name| *name == c.name)
@@ -475,15 +475,15 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
             [(_, false, _), (_, true, _)] => "which is at the preferred site",
             _ => "whose failover_priority is higher",
         };
-        return stand(format!(
+        return wait(format!(
             "{} stopped ({why}); waiting for the final WAL position of {}, {merit}",
-            heard.report.member(),
+            received.report.member(),
             preferred.name
         ));
     }
     let reason = format!(
         "{} stopped ({why}) with WAL up to {}; {} has received WAL up to {}",
-        heard.report.member(),
+        received.report.member(),
         end.lsn,
         candidate.name,
         candidate.last_lsn
@@ -512,21 +512,23 @@ pub(super) fn prefers_restart(view: &View<'_>) -> bool {
 }
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
-    let (heard, end, why) = view.ended()?;
+    let (received, end, why) = view.ended()?;
     view.state.is_confirmed().then_some(())?;
-    let name = heard.report.member().clone();
+    let name = received.report.member().clone();
     view.fresh(&name)?;
-    if let Some(trouble) = &heard.report.unpromotable {
+    if let Some(trouble) = &received.report.unpromotable {
         // The node reports when it can start again. Until then no restart is proposed, or a broken setting would fill
         // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
-        let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
-        return nobody.then(|| {
+        let has_no_successor = candidates(view).is_empty() && fence::fence(view).is_none();
+        return has_no_successor.then(|| {
             let others = withheld(view).unwrap_or_else(|| "no other member can be promoted".to_owned());
             Verdict::Wait(format!("{name} stopped ({why}); {trouble}; {others}"))
         });
     }
-    if awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| *other != name) {
-        return stand(format!(
+    if awaits_final_positions(view, received.ended_at.unwrap_or(received.at), |other| {
+        *other != name
+    }) {
+        return wait(format!(
             "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
@@ -539,7 +541,7 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
     });
     let has_all = |c: &Candidate| end.is_some_and(|end| c.last_lsn >= end.lsn);
     let others = match candidates(view).into_iter().find(has_all) {
-        Some(complete) if stays_after_crash(view, heard, &complete) => {
+        Some(complete) if stays_after_crash(view, received, &complete) => {
             "with a ttl of 20 s or more, a crashed primary is restarted in place"
         }
         Some(_) => {
@@ -567,11 +569,11 @@ fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&Member
         .keys()
         .filter(|name| of(name))
         .filter_map(|name| view.fresh(name))
-        .any(|heard| {
-            heard.report.postgres.as_ref().is_some_and(|postgres| {
+        .any(|received| {
+            received.report.postgres.as_ref().is_some_and(|postgres| {
                 let running = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
-                let last_word = heard.at >= ended_at && !postgres.is_streaming();
-                running && !last_word
+                let is_final = received.at >= ended_at && !postgres.is_streaming();
+                running && !is_final
             })
         })
 }
@@ -580,34 +582,36 @@ fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&Member
 fn best_standby(view: &View<'_>) -> Option<Verdict> {
     // Where commits wait for standbys none may be lost; the rule `fence` decides.
     (!view.state.sync.is_on()).then_some(())?;
-    let (heard, end, why) = view.ended()?;
-    let name = heard.report.member();
+    let (received, end, why) = view.ended()?;
+    let name = received.report.member();
     let best = candidates(view).into_iter().next()?;
     let timeout_ms = view.settings.primary_start_timeout_s * 1_000;
     // A member whose promotion never completed returns as a standby, and so does the WAL that only it has.
     let has_more = end.is_some_and(|end| end.lsn > best.last_lsn) && view.fresh(name).is_some();
-    if !view.state.is_confirmed() && has_more && heard.report.unpromotable.is_none() {
-        let since = view.lead_since.max(heard.ended_at.unwrap_or(heard.at));
+    if !view.state.is_confirmed() && has_more && received.report.unpromotable.is_none() {
+        let since = view.lead_since.max(received.ended_at.unwrap_or(received.at));
         if view.now.since(since) < timeout_ms {
-            return stand(format!(
+            return wait(format!(
                 "{name} was not promoted ({why}) and is starting as a standby; waiting for it, because it has more WAL than {}",
                 best.name
             ));
         }
     }
-    if view.state.is_confirmed() && heard.report.unpromotable.is_none() {
-        let waited = view.now.since(view.lead_since.max(heard.at));
+    if view.state.is_confirmed() && received.report.unpromotable.is_none() {
+        let waited = view.now.since(view.lead_since.max(received.at));
         if waited < timeout_ms {
-            return stand(format!(
+            return wait(format!(
                 "{name} stopped ({why}) and is unreachable; waiting for it, because {} may lack its latest WAL",
                 best.name
             ));
         }
     }
     if view.state.is_confirmed()
-        && awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| other != name)
+        && awaits_final_positions(view, received.ended_at.unwrap_or(received.at), |other| {
+            other != name
+        })
     {
-        return stand(format!(
+        return wait(format!(
             "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
@@ -626,36 +630,36 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
 }
 
 pub(super) fn healthy_epoch(view: &View<'_>) -> Option<Epoch> {
-    let heard = view.holding()?;
+    let received = view.holding()?;
     let (_, epoch) = view.state.primacy.held()?;
-    (view.state.is_confirmed() && view.leads(&heard.report, epoch)).then_some(epoch)
+    (view.state.is_confirmed() && view.leads(&received.report, epoch)).then_some(epoch)
 }
 
 /// A holder that asks for a lease and never receives the answer would ask indefinitely: only a running primary is fenced when its
 /// lease ends. A promotion on a busy machine takes time, hence the delay.
-fn rising(view: &View<'_>) -> Option<Verdict> {
-    let heard = view.holding()?;
+fn await_promotion(view: &View<'_>) -> Option<Verdict> {
+    let received = view.holding()?;
     let (name, epoch) = view.state.primacy.held()?;
-    let postgres = heard.report.postgres.as_ref()?;
+    let postgres = received.report.postgres.as_ref()?;
     let is_late = postgres.role != Role::Primary
         && !matches!(postgres.state, PostgresState::Starting | PostgresState::Stopping)
         && !view.state.primacy.is_standby()
         // It has begun its epoch, and is stopped for an upgrade or a restore.
  && view.state.cutover().is_none() && !view.state.is_stopping_for_restore();
-    let waits = heard.report.awaits_lease || is_late;
+    let waits = received.report.awaits_lease || is_late;
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
         .then_some(())?;
-    stand(format!(
+    wait(format!(
         "{name} was elected (epoch {epoch}) but has not started as primary yet"
     ))
 }
 
 fn healthy(view: &View<'_>) -> Option<Verdict> {
-    let heard = view.holding()?;
+    let received = view.holding()?;
     fence::unavailable_holder(view).is_none().then_some(())?;
-    let name = heard.report.member();
-    stand(match impaired::why_kept(view) {
+    let name = received.report.member();
+    wait(match impaired::why_kept(view) {
         Some(why) => format!("primary {name} is impaired: {why}"),
         None => format!("{name} is renewing its lease"),
     })
@@ -665,9 +669,9 @@ fn healthy(view: &View<'_>) -> Option<Verdict> {
 /// requests that wait for a lease (`View::leases_expire_at`) come first, because a change of leader restarts that wait.
 fn deadline_unknown(view: &View<'_>) -> Option<Verdict> {
     let (name, _) = view.state.primacy.held()?;
-    let no_time_ends_it = view.ended().is_none() && view.state.pause.is_unbounded();
-    (no_time_ends_it && view.now >= view.leases_expire_at()).then_some(())?;
-    stand(no_deadline(name))
+    let is_unbounded = view.ended().is_none() && view.state.pause.is_unbounded();
+    (is_unbounded && view.now >= view.leases_expire_at()).then_some(())?;
+    wait(no_deadline(name))
 }
 
 fn no_deadline(name: &MemberName) -> String {
@@ -682,10 +686,10 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
     let over = view.failover_at();
     (view.now < over).then_some(())?;
     if view.state.pause.is_unbounded() {
-        return stand(no_deadline(name));
+        return wait(no_deadline(name));
     }
     let left = over.since(view.now);
-    stand(format!(
+    wait(format!(
         "primary {name} {}; its lease (epoch {epoch}) may be valid for another {left} ms",
         view.why_lost()
     ))
@@ -697,9 +701,9 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
     (!view.state.sync.is_on()).then_some(())?;
     let (name, epoch) = view.state.primacy.held()?;
     let served = view
-        .heard
+        .reports
         .get(name)
-        .is_some_and(|heard| view.leads(&heard.report, epoch));
+        .is_some_and(|received| view.leads(&received.report, epoch));
     (view.last_grant.is_none() || !served).then_some(())?;
     view.ended().is_none().then_some(())?;
     // A member that has the WAL with which an unconfirmed promotion began is as current as the member that was elected.
@@ -713,7 +717,7 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
         .lead_since
         .plus(view.settings.primary_start_timeout_s * 1_000);
     (view.now < until).then_some(())?;
-    stand(format!(
+    wait(format!(
         "waiting for primary {name}: it is unreachable, and no standby has streamed from it since the standby started"
     ))
 }
@@ -724,7 +728,7 @@ fn unaware(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let elected_here = !view.state.is_confirmed() && view.held_since > view.lead_since;
     (best.name == *name && elected_here).then_some(())?;
-    stand(format!(
+    wait(format!(
         "{name} was elected primary but has not learned of its election"
     ))
 }

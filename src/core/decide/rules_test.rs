@@ -45,7 +45,7 @@ fn leases_are_over(scenario: &Scenario) -> bool {
         .state
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.accept_loss);
+        .is_some_and(|switchover| switchover.accept_loss);
     if scenario.state.pause != Pause::Off && !consent {
         return false;
     }
@@ -60,24 +60,24 @@ fn leases_are_over(scenario: &Scenario) -> bool {
 }
 
 fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCaseError> {
-    let (member, heard) = (&scenario.state.members[name], &scenario.heard[name]);
+    let (member, received) = (&scenario.state.members[name], &scenario.heard[name]);
     let silence = (3 * scenario.settings.report_interval_ms).max(600);
     // A candidate that an operator named need be neither fit nor close, if it has all WAL of the last primary.
-    let asked = scenario
+    let switchover = scenario
         .state
         .switchover
         .as_ref()
-        .and_then(|asked| asked.under_way.as_ref());
+        .and_then(|switchover| switchover.under_way.as_ref());
     // A switchover of another epoch is over.
     let its_epoch = scenario.state.primacy.last().map(|(_, epoch)| epoch);
-    let named = asked.is_some_and(|begun| begun.to == *name && Some(begun.epoch) == its_epoch);
+    let named = switchover.is_some_and(|begun| begun.to == *name && Some(begun.epoch) == its_epoch);
     prop_assert!(named || member.fitness == Fitness::Fit);
     prop_assert!(!member.is_witness());
     prop_assert!(!member.info.tags.nofailover && member.info.tags.failover_priority > 0);
-    prop_assert!(scenario.now.0 - heard.at.0 <= silence, "silent");
-    prop_assert_eq!(&heard.report.unpromotable, &None);
-    prop_assert_eq!(heard.report.info.incarnation, member.info.incarnation);
-    let postgres = heard.report.postgres.as_ref().unwrap();
+    prop_assert!(scenario.now.0 - received.at.0 <= silence, "silent");
+    prop_assert_eq!(&received.report.unpromotable, &None);
+    prop_assert_eq!(received.report.info.incarnation, member.info.incarnation);
+    let postgres = received.report.postgres.as_ref().unwrap();
     prop_assert_eq!(postgres.role, Role::Replica);
     prop_assert_eq!(postgres.state, PostgresState::Running);
     prop_assert_eq!(postgres.timeline, scenario.state.timeline());
@@ -99,13 +99,13 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCas
                 .state
                 .switchover
                 .as_ref()
-                .is_some_and(|asked| asked.failover);
+                .is_some_and(|switchover| switchover.failover);
             prop_assert!(named && consent || near(end.lsn.0));
             // No switchover begins before the promotion of its epoch is confirmed.
             let switches = named && !consent && scenario.state.is_confirmed();
             // A primary that stays unreachable for `primary_start_timeout` is lost, whatever it had stopped for.
-            let away_ms = scenario.now.0 - scenario.heard[holder].at.0;
-            let switches = switches && away_ms < scenario.settings.primary_start_timeout_s * 1_000;
+            let unreachable_ms = scenario.now.0 - scenario.heard[holder].at.0;
+            let switches = switches && unreachable_ms < scenario.settings.primary_start_timeout_s * 1_000;
             prop_assert!(!switches || end.lsn <= last_lsn, "a switchover loses nothing");
         }
     }

@@ -56,7 +56,7 @@ impl Scenario {
             now: self.now,
             state: &self.state,
             settings: &self.settings,
-            heard: &self.heard,
+            reports: &self.heard,
             lead_since: self.lead_since,
             last_grant: self.last_grant,
             held_since: self.held_since,
@@ -130,7 +130,7 @@ impl Scenario {
             report.empty = true;
             let member = Member { info, fitness };
             scenario.state.members.insert((*name).into(), member);
-            let heard = ReceivedReport {
+            let received = ReceivedReport {
                 report,
                 at: START,
                 followed_at: START,
@@ -138,7 +138,7 @@ impl Scenario {
                 steady_since: START,
                 ended_at: None,
             };
-            scenario.heard.insert((*name).into(), heard);
+            scenario.heard.insert((*name).into(), received);
         }
         scenario
     }
@@ -165,14 +165,14 @@ impl Scenario {
             member.fitness = Fitness::Fit;
             member.info.incarnation = Some(Incarnation(number as u64 + 1));
         }
-        for (name, heard) in &mut scenario.heard {
-            heard.report.info = scenario.state.members[name].info.clone();
-            let postgres = heard.report.postgres.as_mut().unwrap();
+        for (name, received) in &mut scenario.heard {
+            received.report.info = scenario.state.members[name].info.clone();
+            let postgres = received.report.postgres.as_mut().unwrap();
             postgres.state = PostgresState::Running;
             postgres.timeline = Some(Timeline(1));
             postgres.system_id = Some(SYSTEM);
             if *name == primary {
-                heard.report.epoch_claim = EpochClaim::Holding { epoch: Epoch(1) };
+                received.report.epoch_claim = EpochClaim::Holding { epoch: Epoch(1) };
                 postgres.role = Role::Primary;
                 postgres.location = Some(POSITION);
             } else {
@@ -359,7 +359,7 @@ impl Scenario {
             self.state.switchover = None;
             return;
         }
-        let mut asked = Switchover {
+        let mut switchover = Switchover {
             failover: false,
             from: None,
             to: None,
@@ -370,13 +370,13 @@ impl Scenario {
         };
         for (key, value) in words {
             match key.as_str() {
-                "failover" => asked.failover = true,
-                "loss" => asked.accept_loss = true,
-                "from" => asked.from = Some(value.as_str().into()),
-                "to" => asked.to = Some(value.as_str().into()),
+                "failover" => switchover.failover = true,
+                "loss" => switchover.accept_loss = true,
+                "from" => switchover.from = Some(value.as_str().into()),
+                "to" => switchover.to = Some(value.as_str().into()),
                 "begun" => {
                     let (epoch, to) = value.split_once('/').unwrap();
-                    asked.under_way = Some(SwitchoverUnderWay {
+                    switchover.under_way = Some(SwitchoverUnderWay {
                         epoch: Epoch(number(epoch)),
                         to: to.into(),
                     });
@@ -384,40 +384,40 @@ impl Scenario {
                 "in" => {
                     let ms = self.wall_ms.checked_add_signed(value.parse().unwrap()).unwrap();
                     let iso = format!("{ms} ms");
-                    asked.at = Some(ScheduledTime { ms, iso });
+                    switchover.at = Some(ScheduledTime { ms, iso });
                 }
                 _ => panic!("switchover: {key}"),
             }
         }
-        self.state.switchover = Some(asked);
+        self.state.switchover = Some(switchover);
         self.switchover_since = self.now;
     }
 
     fn member(&mut self, name: &MemberName, key: &str, value: &str) {
         let ago = |ms: &str| Moment(self.now.0 - number(ms));
-        let heard = self.heard.get_mut(name).unwrap();
+        let received = self.heard.get_mut(name).unwrap();
         let member = self.state.members.get_mut(name);
         match (key, member) {
-            ("age", _) => heard.at = ago(value),
-            ("followed", _) => heard.followed_at = ago(value),
-            ("late", _) => heard.report.late_ms = number(value),
-            ("streaming", _) => heard.streamed_at = ago(value),
-            ("since", _) => heard.ended_at = Some(ago(value)),
+            ("age", _) => received.at = ago(value),
+            ("followed", _) => received.followed_at = ago(value),
+            ("late", _) => received.report.late_ms = number(value),
+            ("streaming", _) => received.streamed_at = ago(value),
+            ("since", _) => received.ended_at = Some(ago(value)),
             ("forgotten", _) => {
                 self.state.members.remove(name);
             }
             ("fit", Some(member)) => member.fitness = Fitness::Fit,
             ("unfit", Some(member)) => member.fitness = Fitness::Unfit(value.to_owned()),
-            ("trip", _) => heard.report.monitoring.round_trips_ms = [(0, number(value))].into(),
+            ("trip", _) => received.report.monitoring.round_trips_ms = [(0, number(value))].into(),
             // `reaches=2:0,3:101`: the voters by Raft id, each with the bits of its late responses.
             ("reaches", _) => {
                 let voters = value.split(',').map(|pair| pair.split_once(':').unwrap());
                 let late = voters.map(|(id, bits)| (number(id), u32::from_str_radix(bits, 2).unwrap()));
-                heard.report.late_responses = late.collect();
-                let ids = heard.report.late_responses.keys();
-                heard.report.monitoring.round_trips_ms = ids.map(|id| (*id, 0)).collect();
+                received.report.late_responses = late.collect();
+                let ids = received.report.late_responses.keys();
+                received.report.monitoring.round_trips_ms = ids.map(|id| (*id, 0)).collect();
             }
-            ("steady", _) => heard.steady_since = ago(value),
+            ("steady", _) => received.steady_since = ago(value),
             ("nofailover" | "priority" | "witness" | "site", Some(member)) => {
                 match key {
                     "site" => member.info.site = Some(value.to_owned()),
@@ -425,21 +425,21 @@ impl Scenario {
                     "priority" => member.info.tags.failover_priority = value.parse().unwrap(),
                     _ => {
                         member.info.postgres = None;
-                        heard.report.postgres = None;
+                        received.report.postgres = None;
                     }
                 }
-                heard.report.info = member.info.clone();
+                received.report.info = member.info.clone();
             }
-            ("again", _) => heard.report.again = Some(Epoch(number(value))),
+            ("again", _) => received.report.again = Some(Epoch(number(value))),
             ("ended", _) => {
-                heard.report.epoch_claim = EpochClaim::Ended {
+                received.report.epoch_claim = EpochClaim::Ended {
                     epoch: Epoch(number(value)),
                     end: None,
                     why: "postmaster died".to_owned(),
                 };
-                heard.ended_at.get_or_insert(self.now);
+                received.ended_at.get_or_insert(self.now);
             }
-            _ => set_report(&mut heard.report, key, value),
+            _ => set_report(&mut received.report, key, value),
         }
     }
 

@@ -66,7 +66,7 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
     let since = view.held_since.max(view.switchover_since);
     let is_stable = |name: &&MemberName| {
         view.fresh(name)
-            .is_some_and(|heard| view.now.since(heard.steady_since.max(since)) >= period_ms)
+            .is_some_and(|received| view.now.since(received.steady_since.max(since)) >= period_ms)
     };
     let stable = state
         .members
@@ -85,14 +85,15 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
 /// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that are impaired, or reach
 /// every voter that the primary reaches.
 pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
-    let Some(primary) = view.holding().map(|heard| &heard.report) else {
+    let Some(primary) = view.holding().map(|received| &received.report) else {
         return BTreeMap::new();
     };
     let reached = &primary.monitoring.round_trips_ms;
     let least_late = reached.keys().map(|id| late(primary, *id)).min().unwrap_or(0);
-    let cost = |heard: &ReceivedReport| {
-        let (info, own) = (&heard.report.info, &heard.report.monitoring.round_trips_ms);
-        if late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late || has_failed_disk(&heard.report) {
+    let cost = |received: &ReceivedReport| {
+        let (info, own) = (&received.report.info, &received.report.monitoring.round_trips_ms);
+        if late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late || has_failed_disk(&received.report)
+        {
             return Some((info.raft_id, IMPAIRED_MS));
         }
         reached

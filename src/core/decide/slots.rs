@@ -22,7 +22,7 @@ impl LastHeard {
     pub fn look<'a>(
         &mut self,
         state: &State,
-        heard: impl Iterator<Item = (&'a MemberName, u64)>,
+        ages: impl Iterator<Item = (&'a MemberName, u64)>,
         answered_at: Moment,
         now: Moment,
     ) {
@@ -30,7 +30,7 @@ impl LastHeard {
         if now.since(answered_at) > ANSWER_MAX_AGE_MS {
             self.0.clear();
         } else {
-            for (name, age_ms) in heard.filter(|(name, _)| state.members.contains_key(*name)) {
+            for (name, age_ms) in ages.filter(|(name, _)| state.members.contains_key(*name)) {
                 let at = Moment(answered_at.0.saturating_sub(age_ms));
                 let known = self.0.entry(name.clone()).or_insert(at);
                 *known = at.max(*known);
@@ -135,10 +135,10 @@ mod tests {
         let mut settings = scenario.settings.clone();
         settings.member_slots_ttl_ms = 60_000;
         let mut last_heard = LastHeard::default();
-        let mut dropped = |heard: &[(&str, u64)], answered_at: u64, now: u64| {
-            let heard: Vec<(MemberName, u64)> = heard.iter().map(|(who, age)| (name(who), *age)).collect();
-            let heard = heard.iter().map(|(who, age)| (who, *age));
-            last_heard.look(&scenario.state, heard, Moment(answered_at), Moment(now));
+        let mut dropped = |ages: &[(&str, u64)], answered_at: u64, now: u64| {
+            let ages: Vec<(MemberName, u64)> = ages.iter().map(|(who, age)| (name(who), *age)).collect();
+            let ages = ages.iter().map(|(who, age)| (who, *age));
+            last_heard.look(&scenario.state, ages, Moment(answered_at), Moment(now));
             let slots = slots(
                 &name("a"),
                 true,
@@ -164,14 +164,14 @@ mod tests {
             dropped(&[("b", 70_000), ("c", 100)], back + 62_000, back + 62_000),
             []
         );
-        let mut anew = LastHeard::default();
+        let mut restarted = LastHeard::default();
         let b = name("b");
-        anew.look(
+        restarted.look(
             &scenario.state,
             [(&b, 70_000)].into_iter(),
             Moment(START),
             Moment(START),
         );
-        assert!(anew.is_gone(&b, &settings, Moment(START)));
+        assert!(restarted.is_gone(&b, &settings, Moment(START)));
     }
 }

@@ -10,7 +10,7 @@
 //! ```
 
 use super::candidate;
-use super::rules::{PROMOTION_WAIT_MS, Verdict, promote, propose, stand};
+use super::rules::{PROMOTION_WAIT_MS, Verdict, promote, propose, wait};
 use super::slots::is_promotable;
 use super::view::{View, last_lsn};
 use super::wal_check;
@@ -92,11 +92,11 @@ pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Opti
     let is_demotion = view.state.system_id.is_some() && !view.state.primacy.is_standby();
     let stopped = view
         .ended()
-        .filter(|(heard, ..)| heard.report.member() == member)
+        .filter(|(received, ..)| received.report.member() == member)
         .and_then(|(_, end, _)| end);
     let on_disk = view
         .fresh(member)
-        .and_then(|heard| heard.report.postgres.as_ref()?.wal_end);
+        .and_then(|received| received.report.postgres.as_ref()?.wal_end);
     let act = Act::LeadStandbyCluster {
         member: member.clone(),
         epoch: view.state.epoch.next(),
@@ -111,11 +111,11 @@ pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Opti
 fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict> {
     let postgres = view
         .fresh(holder)
-        .and_then(|heard| heard.report.postgres.as_ref());
+        .and_then(|received| received.report.postgres.as_ref());
     if postgres.is_some_and(|postgres| postgres.reading_wal)
         && view.ended().is_none_or(|(_, end, _)| end.is_none())
     {
-        return stand(format!("{holder} is reading the end of its WAL"));
+        return wait(format!("{holder} is reading the end of its WAL"));
     }
     if let Some((_, end, _)) = view.ended() {
         let at = end.map_or("an unknown position".to_owned(), |end| end.lsn.to_string());
@@ -127,7 +127,7 @@ fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict
     }
     let postgres = view.holding()?.report.postgres.as_ref()?;
     if view.state.system_id.is_none() && origin == Origin::Bootstrap && postgres.role == Role::Primary {
-        return stand(format!(
+        return wait(format!(
             "{holder} is running a primary, but standby_cluster is set. Hint: stop its PostgreSQL, or remove standby_cluster"
         ));
     }
@@ -142,9 +142,13 @@ fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict
 }
 
 fn go_on(view: &View<'_>) -> Option<Verdict> {
-    let heard = view.holding()?;
+    let received = view.holding()?;
     let (holder, epoch) = view.state.primacy.held()?;
-    let begun = view.state.switchover.as_ref().and_then(|asked| asked.of(epoch));
+    let begun = view
+        .state
+        .switchover
+        .as_ref()
+        .and_then(|switchover| switchover.of(epoch));
     if let Some(begun) = begun {
         let target = candidate::named(view, &begun.to).ok()?;
         return lead(
@@ -155,10 +159,10 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
     }
     let is_begun = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     // The other members may have diverged as well, and would become the source of the new copy.
-    let rebuild = heard.report.rebuild;
+    let rebuild = received.report.rebuild;
     if is_begun
         && rebuild.is_none()
-        && !view.leads(&heard.report, epoch)
+        && !view.leads(&received.report, epoch)
         && !view.state.pause.is_on()
         && let Some(next) = candidate::candidates(view).first()
     {
@@ -171,10 +175,10 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
             ),
         );
     }
-    let postgres = heard.report.postgres.as_ref()?;
+    let postgres = received.report.postgres.as_ref()?;
     if let Some(system_id) = view.other_system_id(postgres) {
         // The other members keep their data until the new copy has proved that it runs.
-        (rebuild.is_some() && view.leads(&heard.report, epoch)).then_some(())?;
+        (rebuild.is_some() && view.leads(&received.report, epoch)).then_some(())?;
         let act = Act::AdoptUpstream {
             epoch: epoch.next(),
             system_id,
@@ -201,7 +205,7 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
         parent: fork.parent,
         switch: fork.switch,
         member: holder.clone(),
-        incarnation: heard.report.info.incarnation,
+        incarnation: received.report.info.incarnation,
         epoch,
         rule: "standby-cluster".to_owned(),
         at_ms: view.wall_ms,
@@ -218,12 +222,12 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
 /// The standby leader is promoted; another one if its PostgreSQL does not run, or if it must not be primary. If it is silent, the
 /// rules for a silent primary choose.
 fn end(view: &View<'_>, holder: &MemberName) -> Option<Verdict> {
-    let heard = view.holding()?;
-    let own = heard.report.postgres.as_ref().and_then(|postgres| {
+    let received = view.holding()?;
+    let own = received.report.postgres.as_ref().and_then(|postgres| {
         let member = view.state.member(holder)?;
         let runs = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
         let may =
-            is_promotable(member) && member.fitness == Fitness::Fit && heard.report.unpromotable.is_none();
+            is_promotable(member) && member.fitness == Fitness::Fit && received.report.unpromotable.is_none();
         let candidate = candidate::Candidate {
             name: holder.clone(),
             last_lsn: last_lsn(postgres)?,
@@ -232,7 +236,7 @@ fn end(view: &View<'_>, holder: &MemberName) -> Option<Verdict> {
         (runs && may).then_some(candidate)
     });
     let Some(next) = own.or_else(|| candidate::candidates(view).into_iter().next()) else {
-        return stand(format!(
+        return wait(format!(
             "standby_cluster was removed; {holder} will be promoted once its PostgreSQL is running"
         ));
     };

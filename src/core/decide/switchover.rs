@@ -27,7 +27,7 @@
 
 use super::candidate::{self, Candidate, candidates};
 use super::fence;
-use super::rules::{Verdict, healthy_epoch, promote, propose, stand};
+use super::rules::{Verdict, healthy_epoch, promote, propose, wait};
 use super::view::{ReceivedReport, View, streams};
 use crate::cluster::{Act, MemberName, Moment, PostgresState, Role, Switchover, SwitchoverUnderWay, WalEnd};
 
@@ -44,28 +44,28 @@ const TIMEOUT_MS: u64 = 300_000;
 
 /// Two functions, because the history names the two rules `switchover` and `manual-failover`.
 pub(super) fn switchover(view: &View<'_>) -> Option<Verdict> {
-    let (asked, begun) = under_way(view).filter(|(asked, _)| !asked.failover)?;
-    after_epoch_end(view, asked, begun)
+    let (switchover, begun) = under_way(view).filter(|(switchover, _)| !switchover.failover)?;
+    after_epoch_end(view, switchover, begun)
 }
 
 pub(super) fn failover(view: &View<'_>) -> Option<Verdict> {
-    let (asked, begun) = under_way(view).filter(|(asked, _)| asked.failover)?;
+    let (switchover, begun) = under_way(view).filter(|(switchover, _)| switchover.failover)?;
     // An impaired primary is replaced by the rules for any other that has stopped or is silent.
-    asked.to.as_ref()?;
-    after_epoch_end(view, asked, begun).or_else(|| after_lease_end(view, asked, begun))
+    switchover.to.as_ref()?;
+    after_epoch_end(view, switchover, begun).or_else(|| after_lease_end(view, switchover, begun))
 }
 
 fn under_way<'a>(view: &'a View<'_>) -> Option<(&'a Switchover, &'a SwitchoverUnderWay)> {
     let (_, epoch) = view.state.primacy.last()?;
-    let asked = view.state.switchover.as_ref()?;
-    Some((asked, asked.of(epoch)?))
+    let switchover = view.state.switchover.as_ref()?;
+    Some((switchover, switchover.of(epoch)?))
 }
 
 /// The holder ended its epoch and reported where its WAL ends.
-fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
-    let (heard, end, why) = view.ended()?;
+fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
+    let (received, end, why) = view.ended()?;
     view.state.is_confirmed().then_some(())?;
-    let (holder, to) = (heard.report.member(), &begun.to);
+    let (holder, to) = (received.report.member(), &begun.to);
     let target = candidate::named(view, to);
     if let (Ok(target), Some(end)) = (&target, end)
         && target.has_streamed
@@ -77,29 +77,29 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
         );
         return promote(view, target, reason);
     }
-    if awaits_candidate(view, heard, to) {
-        return stand(format!(
+    if awaits_candidate(view, received, to) {
+        return wait(format!(
             "{holder} has stopped; waiting for {to} to receive all WAL"
         ));
     }
-    let there = view.fresh(holder).is_some() && heard.report.unpromotable.is_none();
-    if asked.failover
-        && (asked.accept_loss || !there && !view.state.sync.is_on())
+    let there = view.fresh(holder).is_some() && received.report.unpromotable.is_none();
+    if switchover.failover
+        && (switchover.accept_loss || !there && !view.state.sync.is_on())
         && let Ok(target) = &target
     {
         return promote(view, target, loss_reason(holder, why, end, target));
     }
     // The rules that follow decide if the holder cannot start again, or if no candidate was named and any member will do.
-    let any_will_do = view
+    let accepts_any = view
         .state
         .members
         .keys()
         .all(|name| check_slots(view, name).is_ok());
-    (there && (asked.to.is_some() || !any_will_do)).then_some(())?;
+    (there && (switchover.to.is_some() || !accepts_any)).then_some(())?;
     // A restart would have to wait for the same result, so this wait costs nothing.
-    let postgres = heard.report.postgres.as_ref();
+    let postgres = received.report.postgres.as_ref();
     if end.is_none() && target.is_ok() && postgres.is_some_and(|postgres| postgres.reading_wal) {
-        return stand(format!("{holder} is reading the end of its WAL"));
+        return wait(format!("{holder} is reading the end of its WAL"));
     }
     let trouble = match target {
         Ok(target) => format!("it has received WAL only up to {}", target.last_lsn),
@@ -111,7 +111,7 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     };
     propose(
         act,
-        format!("the {} to {to} was canceled: {trouble}", asked.word()),
+        format!("the {} to {to} was canceled: {trouble}", switchover.word()),
     )
 }
 
@@ -131,25 +131,26 @@ fn awaits_candidate(view: &View<'_>, holder: &ReceivedReport, to: &MemberName) -
     if view.now >= ended_at.plus(view.with_distance(CATCH_UP_MS)) {
         return false;
     }
-    view.fresh(to).is_some_and(|heard| {
-        let postgres = heard.report.postgres.as_ref();
+    view.fresh(to).is_some_and(|received| {
+        let postgres = received.report.postgres.as_ref();
         postgres.is_some_and(|postgres| {
             let running = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
-            let last_word = heard.at > ended_at && !postgres.is_streaming();
-            running && !last_word
+            let is_final = received.at > ended_at && !postgres.is_streaming();
+            running && !is_final
         })
     })
 }
 
 /// The last primary is silent or its epoch is fenced, and its lease has expired.
-fn after_lease_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
-    let nobody_holds =
+fn after_lease_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
+    let has_no_holder =
         view.state.primacy.fencing().is_some() || view.ended().is_none() && view.holding().is_none();
     // While the cluster is paused, no timeout proves that a silent primary does not write: an operator must confirm
     // it.
-    let over = view.now >= view.failover_at() || asked.accept_loss && view.now >= view.leases_expire_at();
-    (nobody_holds && over).then_some(())?;
-    (asked.accept_loss || !view.state.sync.is_on()).then_some(())?;
+    let over =
+        view.now >= view.failover_at() || switchover.accept_loss && view.now >= view.leases_expire_at();
+    (has_no_holder && over).then_some(())?;
+    (switchover.accept_loss || !view.state.sync.is_on()).then_some(())?;
     let target = candidate::named(view, &begun.to).ok()?;
     let over = match view.now >= view.failover_at() {
         true => format!("the primary's lease (epoch {}) has expired", begun.epoch),
@@ -158,7 +159,7 @@ fn after_lease_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
             begun.epoch
         ),
     };
-    let loss = if asked.accept_loss {
+    let loss = if switchover.accept_loss {
         "; an operator accepted the possible loss of acknowledged commits"
     } else {
         ""
@@ -174,29 +175,29 @@ pub(super) fn preferred<'a>(view: &'a View<'_>) -> Option<&'a MemberName> {
 
 /// Whether an operator has asked for a failover to this member and accepted that commits may be lost.
 pub(super) fn accepts_loss_with(view: &View<'_>, name: &MemberName) -> bool {
-    under_way(view).is_some_and(|(asked, begun)| asked.accept_loss && begun.to == *name)
+    under_way(view).is_some_and(|(switchover, begun)| switchover.accept_loss && begun.to == *name)
 }
 
 /// Starts a switchover whose scheduled time has come, or cancels it.
 pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
-    let asked = view
+    let switchover = view
         .state
         .switchover
         .as_ref()
-        .filter(|asked| asked.under_way.is_none())?;
-    let at = asked.at.as_ref()?;
+        .filter(|switchover| switchover.under_way.is_none())?;
+    let at = switchover.at.as_ref()?;
     (!view.state.pause.is_on()).then_some(())?;
     (view.wall_ms >= at.ms).then_some(())?;
     let late_ms = view.wall_ms - at.ms;
     if late_ms > view.settings.loop_wait_s.saturating_mul(1_500) {
-        return cancel(asked, format!("its scheduled time {} has passed", at.iso));
+        return cancel(switchover, format!("its scheduled time {} has passed", at.iso));
     }
     let (holder, epoch) = view.state.primacy.held()?;
-    if asked.from.as_ref().is_some_and(|from| from != holder) {
-        return cancel(asked, format!("the primary has changed to {holder}"));
+    if switchover.from.as_ref().is_some_and(|from| from != holder) {
+        return cancel(switchover, format!("the primary has changed to {holder}"));
     }
     healthy_epoch(view)?;
-    match choose_candidate(view, asked.to.as_ref()) {
+    match choose_candidate(view, switchover.to.as_ref()) {
         Ok(to) => propose(
             Act::BeginSwitchover {
                 epoch,
@@ -205,7 +206,7 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
             format!("from {holder} to {to}, as scheduled for {}", at.iso),
         ),
         Err(not_ready) if not_ready.is_temporary && late_ms < CANDIDATE_WAIT_MS => None,
-        Err(not_ready) => cancel(asked, not_ready.why),
+        Err(not_ready) => cancel(switchover, not_ready.why),
     }
 }
 
@@ -237,8 +238,8 @@ pub struct NotReady {
 pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<MemberName, NotReady> {
     let epoch = healthy_epoch(view);
     let connected = |name: &MemberName| {
-        let heard = view.fresh(name);
-        epoch.is_none_or(|epoch| heard.is_some_and(|heard| streams(&heard.report, epoch)))
+        let received = view.fresh(name);
+        epoch.is_none_or(|epoch| received.is_some_and(|received| streams(&received.report, epoch)))
     };
     let Some(to) = to else {
         // The primary sends the rest of its WAL before it stops, so the site counts more than the position.
@@ -272,7 +273,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
 fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotReady> {
     let slot = view
         .fresh(name)
-        .and_then(|heard| heard.report.lacking_slots.first());
+        .and_then(|received| received.report.lacking_slots.first());
     slot.map_or(Ok(name.clone()), |slot| {
         Err(NotReady {
             why: format!("{name} has no usable copy of the logical replication slot {slot} yet"),
@@ -287,28 +288,32 @@ fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotRead
 pub fn knows_slots(view: &View<'_>, to: &MemberName, requested: Moment) -> bool {
     let after = requested.plus(view.settings.report_interval_ms + REPORT_DELAY_MS);
     view.holding()
-        .is_none_or(|heard| heard.report.logical_slots.is_empty())
-        || view.fresh(to).is_some_and(|heard| heard.sampled_at() > after)
+        .is_none_or(|received| received.report.logical_slots.is_empty())
+        || view
+            .fresh(to)
+            .is_some_and(|received| received.sampled_at() > after)
 }
 
-fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {
-    let word = asked.word();
+fn cancel(switchover: &Switchover, why: String) -> Option<Verdict> {
+    let word = switchover.word();
     propose(
-        Act::CancelSwitchover { asked: asked.asked },
+        Act::CancelSwitchover {
+            asked: switchover.asked,
+        },
         format!("the {word} was canceled: {why}"),
     )
 }
 
 /// Cancels a switchover that has not completed in time.
 pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
-    let asked = view
+    let switchover = view
         .state
         .switchover
         .as_ref()
-        .filter(|asked| asked.under_way.is_some())?;
+        .filter(|switchover| switchover.under_way.is_some())?;
     (view.now.since(view.switchover_since) > TIMEOUT_MS).then_some(())?;
     cancel(
-        asked,
+        switchover,
         format!("it did not complete within {} s", TIMEOUT_MS / 1_000),
     )
 }
@@ -321,10 +326,12 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     }
     let is_stuck = view
         .holding()
-        .is_some_and(|heard| super::impaired::is_stuck(&heard.report));
+        .is_some_and(|received| super::impaired::is_stuck(&received.report));
     if let Some(epoch) = healthy_epoch(view).filter(|_| !is_stuck) {
         // No primary writes while it catches up, so it must be close and streaming.
-        let cut_off = !view.fresh(to).is_some_and(|heard| streams(&heard.report, epoch));
+        let cut_off = !view
+            .fresh(to)
+            .is_some_and(|received| streams(&received.report, epoch));
         let why = candidate::check_lag(view, &target)
             .err()
             .map(|refusal| refusal.message)

@@ -102,7 +102,7 @@ fn quoted(name: &MemberName) -> String {
 pub(super) fn alone(view: &View<'_>) -> Option<Verdict> {
     let (holder, _) = view.state.primacy.held()?;
     // Its last report stays true if it has been silent since.
-    let why = view.heard.get(holder)?.report.alone.as_ref()?;
+    let why = view.reports.get(holder)?.report.alone.as_ref()?;
     let only = Quorum::only(holder.clone(), Some(view.state.member(holder)?.info.incarnation?));
     let recorded = !view.state.sync.is_on() || view.state.sync.quorums.contains(&only);
     (!recorded).then_some(())?;
@@ -171,9 +171,9 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
     let copy = Some(view.state.member(holder)?.info.incarnation?);
     let settings = view.settings;
     if view
-        .heard
+        .reports
         .get(holder)
-        .is_some_and(|heard| heard.report.alone.is_some())
+        .is_some_and(|received| received.report.alone.is_some())
     {
         return Some(Quorum::only(holder.clone(), copy));
     }
@@ -185,25 +185,28 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
     // Only the primary reports that a stream advances. While the primary is silent, the missing progress is not the
     // standbys' fault.
     let sampled_at = view
-        .heard
+        .reports
         .get(holder)
         .map_or(view.now, ReceivedReport::sampled_at);
     let lag = lag_of(view, holder);
-    let impostors = view.heard.get(holder).map(|heard| &heard.report.impostors);
-    let is_eligible = |member: &Member, heard: &ReceivedReport, counts: bool| {
+    let impostors = view
+        .reports
+        .get(holder)
+        .map(|received| &received.report.impostors);
+    let is_eligible = |member: &Member, received: &ReceivedReport, counts: bool| {
         let name = &member.info.name;
-        let trip_ms = heard.report.round_trip_ms();
+        let trip_ms = received.report.round_trip_ms();
         let (floor, allowed) = (
             floor.plus(CONNECT_TRIPS * trip_ms),
             allowed + STALL_TRIPS * trip_ms,
         );
-        let now = view.fresh(name).is_some() && streams(&heard.report, epoch);
-        let lately = sampled_at.since(heard.streamed_at.max(floor)) < allowed.max(1);
+        let now = view.fresh(name).is_some() && streams(&received.report, epoch);
+        let lately = sampled_at.since(received.streamed_at.max(floor)) < allowed.max(1);
         // A stalled stream looks healthy to the standby, which would otherwise be removed and added repeatedly.
-        let advances = sampled_at.since(heard.streamed_at) < allowed.max(1);
+        let advances = sampled_at.since(received.streamed_at) < allowed.max(1);
         let is_close = settings
             .maximum_lag_on_syncnode
-            .is_none_or(|limit| lag(heard) <= limit);
+            .is_none_or(|limit| lag(received) <= limit);
         is_close
             && !impostors.is_some_and(|names| names.contains(name))
             && if counts {
@@ -212,9 +215,9 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
                 now && advances && member.fitness == crate::cluster::Fitness::Fit
             }
     };
-    let is_sound = |heard: &ReceivedReport| heard.report.failure(&Test::OF_DISKS, LASTING_MS).is_none();
-    let sound = choose_quorum(view, holder, copy, |member, heard, counts| {
-        is_sound(heard) && is_eligible(member, heard, counts)
+    let is_sound = |received: &ReceivedReport| received.report.failure(&Test::OF_DISKS, LASTING_MS).is_none();
+    let sound = choose_quorum(view, holder, copy, |member, received, counts| {
+        is_sound(received) && is_eligible(member, received, counts)
     });
     if !sound.members.is_empty() {
         return Some(sound);
@@ -258,20 +261,20 @@ fn position(postgres: &PostgresReport, settings: &Settings) -> Option<Lsn> {
 /// `synchronous_cross_site`, behind the furthest one at another site: a local one is always ahead.
 fn lag_of<'a>(view: &'a View<'_>, holder: &'a MemberName) -> impl Fn(&ReceivedReport) -> u64 + 'a {
     let reaches: Vec<Lsn> = view
-        .heard
+        .reports
         .iter()
         .filter(|(name, _)| *name != holder)
         .filter(|(name, _)| !view.settings.crosses_sites() || view.state.are_apart(holder, name))
         .filter_map(|(name, _)| view.fresh(name))
-        .filter_map(|heard| position(heard.report.postgres.as_ref()?, view.settings))
+        .filter_map(|received| position(received.report.postgres.as_ref()?, view.settings))
         .collect();
     let furthest = if reaches.len() > 1 || view.settings.crosses_sites() {
         reaches.into_iter().max()
     } else {
         view.primary_position()
     };
-    move |heard| {
-        let postgres = heard.report.postgres.as_ref();
+    move |received| {
+        let postgres = received.report.postgres.as_ref();
         let own = postgres.and_then(|postgres| position(postgres, view.settings));
         let own = own.unwrap_or_default();
         furthest.map_or(0, |furthest| own.behind(furthest))
@@ -280,20 +283,23 @@ fn lag_of<'a>(view: &'a View<'_>, holder: &'a MemberName) -> impl Fn(&ReceivedRe
 
 /// The quorum once `winner` is primary, chosen among the running standbys with a known copy that can follow it.
 pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnation>) -> Quorum {
-    let promise = view.heard.get(winner).and_then(|heard| heard.report.promise);
+    let promise = view
+        .reports
+        .get(winner)
+        .and_then(|received| received.report.promise);
     let fenced = promise.filter(|promise| Some(promise.epoch) == view.state.primacy.fencing());
     let limit = fenced.map(|promise| promise.end.lsn);
-    let is_eligible = |member: &Member, heard: &ReceivedReport, _| {
-        let running = heard.report.postgres.as_ref().is_some_and(|postgres| {
+    let is_eligible = |member: &Member, received: &ReceivedReport, _| {
+        let running = received.report.postgres.as_ref().is_some_and(|postgres| {
             postgres.role == crate::cluster::Role::Replica
                 && postgres.state == crate::cluster::PostgresState::Running
         });
         // A standby ahead of the winner must be rewound first and is then another copy.
-        let own = heard.report.postgres.as_ref().and_then(last_lsn);
+        let own = received.report.postgres.as_ref().and_then(last_lsn);
         let settled = limit.is_none_or(|limit| own.is_some_and(|own| own <= limit));
         // The rest of a lost site fell silent with its primary, but does not count as unreachable yet.
         let is_late = view.settings.crosses_sites()
-            && view.now.since(heard.at) > view.with_distance(view.max_report_age_ms());
+            && view.now.since(received.at) > view.with_distance(view.max_report_age_ms());
         running && settled && !is_late && view.fresh(&member.info.name).is_some()
     };
     if view.settings.synchronous_mode == SyncMode::Off {
@@ -303,8 +309,8 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
     let is_too_small =
         quorum.members.is_empty() || view.settings.crosses_sites() && !sites::crosses(view.state, &quorum);
     match stopped_for(view, winner).filter(|_| is_too_small) {
-        Some(former) => choose_quorum(view, winner, copy, |member, heard, counts| {
-            member.info.name == *former || is_eligible(member, heard, counts)
+        Some(former) => choose_quorum(view, winner, copy, |member, received, counts| {
+            member.info.name == *former || is_eligible(member, received, counts)
         }),
         None => quorum,
     }
@@ -315,9 +321,9 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
 /// promotion. If the former primary does not come back, [`changed`] drops it like any standby.
 fn stopped_for<'a>(view: &'a View<'_>, winner: &MemberName) -> Option<&'a MemberName> {
     super::switchover::preferred(view)?;
-    let (heard, end, _) = view.ended()?;
+    let (latest, end, _) = view.ended()?;
     let received = last_lsn(view.fresh(winner)?.report.postgres.as_ref()?)?;
-    let former = heard.report.member();
+    let former = latest.report.member();
     (view.fresh(former).is_some() && end?.lsn <= received).then_some(former)
 }
 
@@ -337,19 +343,19 @@ fn choose_quorum(
         .filter(|member| !view.state.is_removed(&member.info.name))
         .filter_map(|member| {
             let copy = member.info.incarnation?;
-            let heard = view.heard.get(&member.info.name)?;
+            let received = view.reports.get(&member.info.name)?;
             let counts = current.is_some_and(|quorum| quorum.members.get(&member.info.name) == Some(&copy));
             // After a major upgrade a standby's next report names the agreed copy.
             let is_new = view.now.since(view.held_since) < settings.synchronous_standby_timeout_ms;
             let is_exchanged = counts && is_new && view.state.upgrade().is_some();
-            let same = heard.report.info.incarnation == Some(copy) || is_exchanged;
-            let at = heard
+            let same = received.report.info.incarnation == Some(copy) || is_exchanged;
+            let at = received
                 .report
                 .postgres
                 .as_ref()
                 .and_then(last_lsn)
                 .unwrap_or_default();
-            (same && is_eligible(member, heard, counts)).then_some((member, copy, counts, at))
+            (same && is_eligible(member, received, counts)).then_some((member, copy, counts, at))
         })
         .collect();
     let most = settings.synchronous_node_count.max(1);

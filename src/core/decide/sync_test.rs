@@ -43,8 +43,8 @@ fn acknowledging(quorum: &Quorum) -> Vec<Copies> {
 /// Whether every set that may elect a primary contains a copy of each of these sets.
 fn sound(state: &State, holders: &[Copies]) -> bool {
     (0..16_u32)
-        .filter(|heard| state.sync.met_by(|name, _| heard >> bit(name) & 1 == 1))
-        .all(|heard| holders.iter().all(|set| set & heard != 0))
+        .filter(|received| state.sync.met_by(|name, _| received >> bit(name) & 1 == 1))
+        .all(|received| holders.iter().all(|set| set & received != 0))
 }
 
 fn agree(state: &mut State, act: Act) {
@@ -86,18 +86,18 @@ fn settled(old: &Quorum) -> State {
 
 /// The order of steps; the wrong ones must fail.
 #[derive(Clone, Copy, PartialEq)]
-enum ClusterRequest {
+enum StepOrder {
     Right,
     NamesBeforeTheRecord,
     SettledWithoutProof,
 }
 
 /// Walks through one change and returns whether every interrupted prefix of it is sound.
-fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
+fn walk(old: &Quorum, new: &Quorum, order: StepOrder) -> bool {
     let mut state = settled(old);
     let before = acknowledging(old);
     let either: Vec<Copies> = before.iter().copied().chain(acknowledging(new)).collect();
-    if order == ClusterRequest::NamesBeforeTheRecord && !sound(&state, &either) {
+    if order == StepOrder::NamesBeforeTheRecord && !sound(&state, &either) {
         return false;
     }
     let nothing_yet = sound(&state, &before);
@@ -115,7 +115,7 @@ fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
         .iter()
         .flat_map(|had| acknowledging(new).into_iter().map(move |has| had | has))
         .collect();
-    let proved = if order == ClusterRequest::SettledWithoutProof {
+    let proved = if order == StepOrder::SettledWithoutProof {
         either
     } else {
         proved
@@ -138,17 +138,14 @@ fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
 fn every_interrupted_prefix_of_every_quorum_change_is_safe() {
     for old in all_quorums() {
         for new in all_quorums() {
-            assert!(walk(&old, &new, ClusterRequest::Right), "{old:?} -> {new:?}");
+            assert!(walk(&old, &new, StepOrder::Right), "{old:?} -> {new:?}");
         }
     }
 }
 
 #[test]
 fn the_order_of_steps_matters() {
-    for order in [
-        ClusterRequest::NamesBeforeTheRecord,
-        ClusterRequest::SettledWithoutProof,
-    ] {
+    for order in [StepOrder::NamesBeforeTheRecord, StepOrder::SettledWithoutProof] {
         let wrong = all_quorums()
             .iter()
             .flat_map(|old| all_quorums().into_iter().map(move |new| (old.clone(), new)))
@@ -174,13 +171,13 @@ fn enabling_synchronous_mode_starts_with_a_quorum_of_only_the_primary() {
 
 #[test]
 fn synchronous_standby_names_is_formatted_for_postgresql() {
-    let told = |count, members, mode| names(&quorum(count, members), mode);
-    assert_eq!(told(1, 0b0110, SyncMode::Quorum), "ANY 1 (\"a\",\"b\")");
-    assert_eq!(told(1, 0b0010, SyncMode::Quorum), "ANY 1 (\"a\")");
-    assert_eq!(told(1, 0b0010, SyncMode::On), "\"a\"");
-    assert_eq!(told(2, 0b0110, SyncMode::On), "2 (\"a\",\"b\")");
-    assert_eq!(told(0, 0, SyncMode::On), "");
-    assert_eq!(told(1, 0, SyncMode::On), "\"(nobody)\"");
+    let setting = |count, members, mode| names(&quorum(count, members), mode);
+    assert_eq!(setting(1, 0b0110, SyncMode::Quorum), "ANY 1 (\"a\",\"b\")");
+    assert_eq!(setting(1, 0b0010, SyncMode::Quorum), "ANY 1 (\"a\")");
+    assert_eq!(setting(1, 0b0010, SyncMode::On), "\"a\"");
+    assert_eq!(setting(2, 0b0110, SyncMode::On), "2 (\"a\",\"b\")");
+    assert_eq!(setting(0, 0, SyncMode::On), "");
+    assert_eq!(setting(1, 0, SyncMode::On), "\"(nobody)\"");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// The time at which the member is lost.
 const LOST_AT: Moment = Moment(1 << 40);
 /// Upper bound of the decisions that one loss causes.
-const MOST_STEPS: usize = 32;
+const MAX_STEPS: usize = 32;
 
 /// Why the cluster would stop accepting writes without `lost`; `None` if it would go on. `reports` are those of the reachable
 /// members. A Raft majority is assumed.
@@ -45,14 +45,14 @@ pub fn outage_without(
             },
         )
     };
-    let mut heard: BTreeMap<_, _> = reports.iter().map(received).collect();
+    let mut latest: BTreeMap<_, _> = reports.iter().map(received).collect();
     let epoch = state.epoch;
-    for _ in 0..MOST_STEPS {
+    for _ in 0..MAX_STEPS {
         let view = View {
             now,
             state: &state,
             settings,
-            heard: &heard,
+            reports: &latest,
             lead_since: LOST_AT,
             last_grant: Some(LOST_AT),
             held_since: LOST_AT,
@@ -92,8 +92,8 @@ pub fn outage_without(
             vote,
         );
         match state.primacy.fencing() {
-            Some(fence) => heard.values_mut().for_each(|heard| {
-                heard.report.promise = wal_end(&heard.report).map(|end| Promise::new(fence, end));
+            Some(fence) => latest.values_mut().for_each(|latest| {
+                latest.report.promise = wal_end(&latest.report).map(|end| Promise::new(fence, end));
             }),
             None if state.epoch != epoch => break,
             None => {}

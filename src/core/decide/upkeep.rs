@@ -9,8 +9,8 @@ use crate::cluster::{Act, Epoch, MemberName, Origin, PostgresState, Primacy, Rol
 const CALM_MS: u64 = 60_000;
 
 pub(super) fn register(view: &View<'_>) -> Option<Verdict> {
-    let heard = view.heard.values().find(|heard| {
-        let info = &heard.report.info;
+    let received = view.reports.values().find(|received| {
+        let info = &received.report.info;
         view.fresh(&info.name).is_some()
             && !view.state.is_removed(&info.name)
             && !view.state.is_retired(info.raft_id)
@@ -18,27 +18,31 @@ pub(super) fn register(view: &View<'_>) -> Option<Verdict> {
             // Its name differs from a member's in case only: registration would be refused, and its node reports the
             // error and exits.
             && view.state.namesake(&info.name).is_none()
-            && !exchanges_data(view, heard)
+            && !exchanges_data(view, received)
     })?;
-    let info = heard.report.info.clone();
+    let info = received.report.info.clone();
     let reason = format!("{} at {}", info.name, info.raft_addr);
     propose(Act::Register(info), reason)
 }
 
 /// Whether a member has yet to exchange its data for that of its target instance, after a major upgrade: the agreed copy is that one.
-fn exchanges_data(view: &View<'_>, heard: &ReceivedReport) -> bool {
-    let found = heard.report.postgres.as_ref().map(|postgres| postgres.system_id);
+fn exchanges_data(view: &View<'_>, received: &ReceivedReport) -> bool {
+    let found = received
+        .report
+        .postgres
+        .as_ref()
+        .map(|postgres| postgres.system_id);
     let is_other = match found {
         Some(Some(found)) => view.state.is_superseded(found),
         // It has not inspected its data yet.
         Some(None) => view.state.upgrade().is_some(),
         None => false,
     };
-    is_other && view.state.member(heard.report.member()).is_some()
+    is_other && view.state.member(received.report.member()).is_some()
 }
 
 /// The member is forgotten only after the rule `sync-set` has replaced every quorum that counts its copy.
-pub(super) fn take_out(view: &View<'_>) -> Option<Verdict> {
+pub(super) fn remove_member(view: &View<'_>) -> Option<Verdict> {
     let counts = |name: &MemberName| {
         let mut quorums = view.state.sync.quorums.iter();
         quorums.any(|quorum| quorum.primary == *name || quorum.members.contains_key(name))
@@ -95,9 +99,9 @@ pub(super) fn initialized(view: &View<'_>) -> Option<Verdict> {
     else {
         return None;
     };
-    let heard = view.holding()?;
-    let postgres = heard.report.postgres.as_ref()?;
-    view.leads(&heard.report, *epoch).then_some(())?;
+    let received = view.holding()?;
+    let postgres = received.report.postgres.as_ref()?;
+    view.leads(&received.report, *epoch).then_some(())?;
     let (system_id, timeline) = (postgres.system_id?, postgres.timeline?);
     let verb = if view.state.primacy.is_standby() {
         "follows"
@@ -119,8 +123,8 @@ pub(super) fn initialized(view: &View<'_>) -> Option<Verdict> {
 /// Applies also to a primary that has since died: commits on its timeline may have been acknowledged. The timeline
 /// was reserved for one member and epoch, so any member on it proves that the promotion completed.
 pub(super) fn promoted(view: &View<'_>) -> Option<Verdict> {
-    let proven = view.heard.values().filter_map(|heard| {
-        let report = &view.fresh(heard.report.member())?.report;
+    let proven = view.reports.values().filter_map(|received| {
+        let report = &view.fresh(received.report.member())?.report;
         let postgres = report.postgres.as_ref()?;
         let promotion = view.state.unconfirmed_promotion(postgres.fork?)?;
         let still_standby = postgres.role == Role::Replica && postgres.state == PostgresState::Running;

@@ -47,7 +47,7 @@ pub struct View<'a> {
     /// Its dynamic configuration.
     pub settings: &'a Settings,
     /// Each member's newest report.
-    pub heard: &'a BTreeMap<MemberName, ReceivedReport>,
+    pub reports: &'a BTreeMap<MemberName, ReceivedReport>,
     /// When this node began to lead in the current term, with its own first entry applied.
     pub lead_since: Moment,
     /// When this leader last granted a lease for the current epoch.
@@ -96,12 +96,12 @@ impl View<'_> {
 
     /// The round-trip time between the last primary and its most distant voter, milliseconds.
     pub fn round_trip_ms(&self) -> u64 {
-        let heard = self
+        let received = self
             .state
             .primacy
             .last()
-            .and_then(|(name, _)| self.heard.get(name));
-        heard.map_or(0, |heard| heard.report.round_trip_ms())
+            .and_then(|(name, _)| self.reports.get(name));
+        received.map_or(0, |received| received.report.round_trip_ms())
     }
 
     /// Extends a wait for another member by one round trip, and two more for a retransmission.
@@ -118,7 +118,7 @@ impl View<'_> {
             .collect();
         all.sort_unstable();
         let half = all.get(all.len() / 2).copied().unwrap_or(0);
-        let late_ms = holder.map_or(half, |heard| heard.report.late_ms.max(half));
+        let late_ms = holder.map_or(half, |received| received.report.late_ms.max(half));
         let for_delays = if late_ms == 0 { 0 } else { lease::ttl_for(late_ms) };
         let required = for_delays.max(lease::ttl_for_distance(self.round_trip_ms()));
         required
@@ -137,8 +137,8 @@ impl View<'_> {
         let fences = fence::may_fence_early(self.state, self.settings);
         let held = self.state.primacy.held().filter(|_| fences);
         held.is_some_and(|(name, _)| {
-            let heard = self.heard.get(name).map_or(Moment(0), |heard| heard.at);
-            let since = heard.max(self.lead_since).max(self.held_since);
+            let received_at = self.reports.get(name).map_or(Moment(0), |received| received.at);
+            let since = received_at.max(self.lead_since).max(self.held_since);
             self.now.since(since) >= self.max_report_age_ms() && self.now < self.leases_expire_at()
         })
     }
@@ -152,8 +152,8 @@ impl View<'_> {
     pub fn silent_holder(&self) -> Option<SilentHolder> {
         let (holder, _) = self.state.primacy.held()?;
         let (max_report_age_ms, begun) = (self.max_report_age_ms(), self.lead_since.max(self.held_since));
-        let heard = self.heard.get(holder).map_or(begun, |heard| heard.at);
-        let silent_ms = self.now.since(heard);
+        let received_at = self.reports.get(holder).map_or(begun, |received| received.at);
+        let silent_ms = self.now.since(received_at);
         // A new leader needs the time of one report to receive one from every member.
         let late = silent_ms >= max_report_age_ms && self.now.since(begun) >= max_report_age_ms;
         let half_ms = self.state.ttl_ms.saturating_sub(lease::STOP_MARGIN_MS) / 2;
@@ -166,20 +166,20 @@ impl View<'_> {
 
     /// The newest report of a member that is not silent.
     pub fn fresh(&self, name: &MemberName) -> Option<&ReceivedReport> {
-        self.heard
+        self.reports
             .get(name)
-            .filter(|heard| self.now.since(heard.at) <= self.silence_ms())
+            .filter(|received| self.now.since(received.at) <= self.silence_ms())
     }
 
     /// The holder's report that the current epoch has ended, with the end of its WAL and the reason.
     pub fn ended(&self) -> Option<(&ReceivedReport, Option<WalEnd>, &str)> {
         let (name, held) = self.state.primacy.held()?;
-        let heard = self.heard.get(name)?;
-        let status = self.state.wal_status(name, heard.report.info.incarnation);
+        let received = self.reports.get(name)?;
+        let status = self.state.wal_status(name, received.report.info.incarnation);
         let has_lost_wal = matches!(status, Some(crate::cluster::WalStatus::Lost { .. }));
-        match &heard.report.epoch_claim {
+        match &received.report.epoch_claim {
             EpochClaim::Ended { epoch, end, why } if *epoch == held => {
-                Some((heard, end.filter(|_| !has_lost_wal), why))
+                Some((received, end.filter(|_| !has_lost_wal), why))
             }
             _ => None,
         }
@@ -202,8 +202,9 @@ impl View<'_> {
     /// The holder, if it is neither silent nor overruled, and has not ended its epoch.
     pub fn holding(&self) -> Option<&ReceivedReport> {
         let (name, held) = self.state.primacy.held()?;
-        let heard = self.fresh(name).filter(|_| !self.is_overruled())?;
-        matches!(heard.report.epoch_claim, EpochClaim::Holding { epoch } if epoch == held).then_some(heard)
+        let received = self.fresh(name).filter(|_| !self.is_overruled())?;
+        matches!(received.report.epoch_claim, EpochClaim::Holding { epoch } if epoch == held)
+            .then_some(received)
     }
 
     /// When every lease of the holder's epoch has expired, so that a silent holder may be replaced. A holder that was never
@@ -227,11 +228,11 @@ impl View<'_> {
     /// Milliseconds until time alone may change the verdict: a silence reaches a limit, or a lease expires.
     pub fn changes_in_ms(&self) -> Option<u64> {
         let limits = [fence::limit_ms(self), self.silence_ms() + 1];
-        let silence = |heard: &ReceivedReport| {
-            let silent = self.now.since(heard.at);
+        let silence = |received: &ReceivedReport| {
+            let silent = self.now.since(received.at);
             limits.map(|limit| limit.saturating_sub(silent))
         };
-        let silences = self.heard.values().flat_map(silence);
+        let silences = self.reports.values().flat_map(silence);
         silences
             .chain([self.failover_at().since(self.now)])
             .filter(|left| *left > 0)
@@ -253,7 +254,7 @@ impl View<'_> {
     pub fn primary_position(&self) -> Option<Lsn> {
         let (name, _) = self.state.primacy.held()?;
         let ended = self.ended().and_then(|(_, end, _)| end).map(|end| end.lsn);
-        let sampled = self.heard.get(name)?.report.postgres.as_ref().and_then(|p| {
+        let sampled = self.reports.get(name)?.report.postgres.as_ref().and_then(|p| {
             match self.state.primacy.is_standby() {
                 true => last_lsn(p),
                 false => p.location,

@@ -63,7 +63,7 @@ pub struct VipGrant {
 
 /// The member that may hold the address now. `lead_since` is when this leader began to lead.
 pub fn vip_holder<'a>(
-    heard: &'a BTreeMap<MemberName, ReceivedReport>,
+    reports: &'a BTreeMap<MemberName, ReceivedReport>,
     granted: Option<&'a VipGrant>,
     lead_since: Moment,
     wait_ttl_ms: u64,
@@ -71,12 +71,18 @@ pub fn vip_holder<'a>(
 ) -> Option<&'a MemberName> {
     let is_over =
         |from: Option<Moment>| now >= lease::move_at(lead_since, from, wait_ttl_ms).plus(KERNEL_SLACK_MS);
-    let fresh = || heard.iter().filter(|(_, heard)| now.since(heard.at) < SILENT_MS);
-    let holds_address = || fresh().find(|(_, heard)| heard.report.vip_status == VipStatus::Holding);
+    let fresh = || {
+        reports
+            .iter()
+            .filter(|(_, received)| now.since(received.at) < SILENT_MS)
+    };
+    let holds_address = || fresh().find(|(_, received)| received.report.vip_status == VipStatus::Holding);
     let free = match granted {
         Some(granted) => {
-            let reported = heard.get(&granted.to).filter(|heard| heard.at > granted.at);
-            let gave_up = reported.is_some_and(|heard| heard.report.vip_status == VipStatus::No);
+            let reported = reports
+                .get(&granted.to)
+                .filter(|received| received.at > granted.at);
+            let gave_up = reported.is_some_and(|received| received.report.vip_status == VipStatus::No);
             if !gave_up && !is_over(Some(granted.at)) {
                 return Some(&granted.to);
             }
@@ -88,7 +94,7 @@ pub fn vip_holder<'a>(
         },
     };
     fresh()
-        .find(|(_, heard)| free && heard.report.vip_status != VipStatus::No)
+        .find(|(_, received)| free && received.report.vip_status != VipStatus::No)
         .map(|(name, _)| name)
 }
 
@@ -100,11 +106,11 @@ mod tests {
     /// When a lease granted at zero has certainly expired.
     const OVER: u64 = 2_620;
 
-    fn heard(reported: &[(&str, VipStatus, u64)]) -> BTreeMap<MemberName, ReceivedReport> {
+    fn reports(reported: &[(&str, VipStatus, u64)]) -> BTreeMap<MemberName, ReceivedReport> {
         let one = |(name, vip_status, at): &(&str, VipStatus, u64)| {
             let mut report = Report::first(crate::decide::script_words::member_info(name, 1));
             report.vip_status = *vip_status;
-            let heard = ReceivedReport {
+            let received = ReceivedReport {
                 report,
                 at: Moment(*at),
                 followed_at: Moment(0),
@@ -112,7 +118,7 @@ mod tests {
                 steady_since: Moment(0),
                 ended_at: None,
             };
-            ((*name).into(), heard)
+            ((*name).into(), received)
         };
         reported.iter().map(one).collect()
     }
@@ -122,8 +128,8 @@ mod tests {
             to: to.into(),
             at: Moment(at),
         });
-        let heard = heard(reported);
-        vip_holder(&heard, granted.as_ref(), Moment(0), TTL, Moment(now)).map(ToString::to_string)
+        let reports = reports(reported);
+        vip_holder(&reports, granted.as_ref(), Moment(0), TTL, Moment(now)).map(ToString::to_string)
     }
 
     #[test]
@@ -201,7 +207,7 @@ mod tests {
     fn the_virtual_ip_moves_when_its_holder_releases_it_or_is_unreachable() {
         use VipStatus::{Eligible, Holding, No};
         let at = 5_000;
-        let others = |vip_status, heard_at| [("a", Eligible, at + OVER), ("b", vip_status, heard_at)];
+        let others = |vip_status, received_at| [("a", Eligible, at + OVER), ("b", vip_status, received_at)];
         let granted = Some(("b", at));
         assert_eq!(
             who(&others(Holding, at), granted, at + OVER - 1).as_deref(),

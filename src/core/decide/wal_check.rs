@@ -14,7 +14,7 @@
 //! primary lacks; a receive position, however, may lie inside a record that the primary never completed.
 
 use super::rejoin::{OwnWal, foreign_reason};
-use super::rules::{Verdict, propose, stand};
+use super::rules::{Verdict, propose, wait};
 use super::slots::is_promotable;
 use super::switchover;
 use super::view::{ReceivedReport, View, last_lsn, restores};
@@ -33,7 +33,7 @@ const SHORT_READ_WAIT_MS: u64 = 1_000;
 /// The position that the replay of `name` must reach before it is promoted: the furthest known end of a whole record that
 /// it claims to have.
 pub(super) fn min_wal(view: &View<'_>, name: &MemberName) -> Option<WalEnd> {
-    let report = &view.heard.get(name)?.report;
+    let report = &view.reports.get(name)?.report;
     let (postgres, timeline) = (report.postgres.as_ref()?, view.state.timeline()?);
     let on_timeline = |lsn| WalEnd { timeline, lsn };
     let promised = current_promise(view, report).map(|promise| promise.end);
@@ -102,14 +102,14 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
     view.state.members.values().find_map(|member| {
         let (name, before) = (&member.info.name, status(view, member));
-        let postgres = view.fresh(name).and_then(|heard| own_postgres(view, heard));
+        let postgres = view.fresh(name).and_then(|received| own_postgres(view, received));
         let after = match before {
             // The right disk was put back after the failover. The rule `lost-wal` does this for the primary.
             Some(WalStatus::Lost { reached, .. }) => {
                 let is_primary = confirmed_primary(view).is_some_and(|primary| primary.info.name == *name);
                 let end = postgres
                     .and(view.fresh(name))
-                    .and_then(|heard| whole_end(view, &heard.report))?;
+                    .and_then(|received| whole_end(view, &received.report))?;
                 (!is_primary && end >= reached).then_some(None)?
             }
             Some(WalStatus::Diverged(_)) => return None,
@@ -137,13 +137,13 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
 
 /// The new status of a copy that was not compared with the primary's WAL, which ended at `end`.
 fn compare_unchecked(view: &View<'_>, name: &MemberName, end: WalEnd) -> Option<WalStatus> {
-    let heard = view
+    let received = view
         .fresh(name)
-        .filter(|heard| own_postgres(view, heard).is_some());
-    let own = heard.and_then(|heard| whole_end(view, &heard.report));
+        .filter(|received| own_postgres(view, received).is_some());
+    let own = received.and_then(|received| whole_end(view, &received.report));
     let is_ahead = own.is_some_and(|own| own.timeline == end.timeline && own.lsn > end.lsn);
-    let is_final =
-        heard.is_some_and(|heard| is_current(view, heard) && !is_unread(view, &heard.report, Some(end)));
+    let is_final = received
+        .is_some_and(|received| is_current(view, received) && !is_unread(view, &received.report, Some(end)));
     if own.is_some() && !is_ahead && is_final {
         None
     } else if has_connected(view, name) {
@@ -157,14 +157,16 @@ fn compare_unchecked(view: &View<'_>, name: &MemberName, end: WalEnd) -> Option<
 
 /// Whether a member's PostgreSQL may have received WAL that the running primary has written.
 fn has_connected(view: &View<'_>, name: &MemberName) -> bool {
-    let primary = view.holding().and_then(|heard| heard.report.postgres.as_ref());
+    let primary = view
+        .holding()
+        .and_then(|received| received.report.postgres.as_ref());
     let is_its = |sender: &str| {
         let suffix = sender.strip_prefix(name.as_str());
         suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(" ("))
     };
-    let receives = |heard: &ReceivedReport| {
-        let postgres = heard.report.postgres.as_ref();
-        restores(&heard.report) || postgres.is_some_and(PostgresReport::is_streaming)
+    let receives = |received: &ReceivedReport| {
+        let postgres = received.report.postgres.as_ref();
+        restores(&received.report) || postgres.is_some_and(PostgresReport::is_streaming)
     };
     primary.is_some_and(|primary| {
         primary.senders.iter().any(|sender| is_its(&sender.name)) || view.fresh(name).is_some_and(receives)
@@ -197,8 +199,8 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
             status(view, member),
             Some(WalStatus::Lost { .. } | WalStatus::Diverged(_))
         );
-        let takes_part = |heard: &ReceivedReport| {
-            let report = &heard.report;
+        let takes_part = |received: &ReceivedReport| {
+            let report = &received.report;
             // A copy that was given up, or is not inspected yet, offers nothing, and may report no reason.
             let offers_data = report
                 .postgres
@@ -208,7 +210,7 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
         };
         is_excluded && view.fresh(&member.info.name).is_some_and(takes_part)
     })?;
-    stand(format!(
+    wait(format!(
         "waiting for {}, whose WAL is lost or has diverged, to confirm that it cannot be promoted",
         member.info.name
     ))
@@ -217,25 +219,25 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
 /// Waits for the standbys' ends of WAL before the primary's own is trusted, and records those that do not arrive.
 fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
     let holder = &confirmed_primary(view)?.info.name;
-    let heard = view.heard.get(holder)?;
-    let postgres = heard.report.postgres.as_ref()?;
+    let received = view.reports.get(holder)?;
+    let postgres = received.report.postgres.as_ref()?;
     let (is_cold, end) = (
-        postgres.found_stopped && has_ended(view, heard),
-        final_end(view, heard),
+        postgres.found_stopped && has_ended(view, received),
+        final_end(view, received),
     );
     (is_restart || is_cold && !is_proven_without(view, holder)).then_some(())?;
     let waited = view
         .now
-        .since(view.lead_since.max(heard.ended_at.unwrap_or(view.held_since)));
+        .since(view.lead_since.max(received.ended_at.unwrap_or(view.held_since)));
     let read_wait_ms = if is_cold { READ_WAIT_MS } else { SHORT_READ_WAIT_MS };
-    let has_end = |heard: &ReceivedReport| whole_end(view, &heard.report).is_some();
+    let has_end = |received: &ReceivedReport| whole_end(view, &received.report).is_some();
     let is_comparable =
         standbys(view, holder).any(|member| view.fresh(&member.info.name).is_some_and(has_end));
     if is_restart && is_cold && postgres.reading_wal && waited < read_wait_ms {
-        return stand(format!("waiting for {holder} to read the end of its WAL"));
+        return wait(format!("waiting for {holder} to read the end of its WAL"));
     }
     if is_restart && is_cold && end.is_none() && is_comparable {
-        return stand(format!(
+        return wait(format!(
             "{holder} has not been able to read its WAL, and is not started. Hint: restore its pg_wal, or fail over to a standby"
         ));
     }
@@ -248,15 +250,15 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
             return None;
         }
         let wait_ms = match view.fresh(name) {
-            Some(heard) if is_unread(view, &heard.report, end) => read_wait_ms,
-            Some(heard) if has_end(heard) && is_current(view, heard) => return None,
+            Some(received) if is_unread(view, &received.report, end) => read_wait_ms,
+            Some(received) if has_end(received) && is_current(view, received) => return None,
             // It is unreachable, or cannot read its WAL.
             _ if is_cold && member.fitness == Fitness::Fit => UNREACHABLE_WAIT_MS,
             _ if is_cold => 0,
             _ => return None,
         };
         if waited < wait_ms {
-            return stand(format!(
+            return wait(format!(
                 "waiting for {name} to report the end of its WAL, to compare it with that of {holder}"
             ));
         }
@@ -275,7 +277,7 @@ fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
         return None;
     };
     (!view.state.sync.is_on()).then_some(())?;
-    let ended_at = view.ended().and_then(|(heard, ..)| heard.ended_at);
+    let ended_at = view.ended().and_then(|(received, ..)| received.ended_at);
     let since = ended_at.map_or(view.leases_expire_at(), |at| at.max(view.lead_since));
     (view.now.since(since) < READ_WAIT_MS && switchover::preferred(view).is_none()).then_some(())?;
     let postgres = view.fresh(winner)?.report.postgres.as_ref()?;
@@ -283,14 +285,14 @@ fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
     let primary = confirmed_primary(view).map(|primary| &primary.info.name);
     let (name, end) = standbys(view, winner).find_map(|member| {
         let name = &member.info.name;
-        let heard = view
+        let received = view
             .fresh(name)
-            .filter(|heard| heard.report.unpromotable.is_none())?;
-        let end = own_postgres(view, heard)?.wal_end?;
+            .filter(|received| received.report.unpromotable.is_none())?;
+        let end = own_postgres(view, received)?.wal_end?;
         let may = Some(name) != primary && is_promotable(member) && member.fitness == Fitness::Fit;
         (may && Some(end.timeline) == view.state.timeline() && end.lsn > offered).then_some((name, end))
     })?;
-    stand(format!(
+    wait(format!(
         "waiting for {name} to start, because it has more WAL (up to {}) than {winner} (up to {offered})",
         end.lsn
     ))
@@ -298,13 +300,16 @@ fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
 
 /// Whether the promises of the standbys alone prove what was acknowledged.
 fn is_proven_without(view: &View<'_>, holder: &MemberName) -> bool {
-    let has_promised = |heard: &ReceivedReport, copy| {
-        heard.report.info.incarnation == copy && current_promise(view, &heard.report).is_some()
+    let has_promised = |received: &ReceivedReport, copy| {
+        received.report.info.incarnation == copy && current_promise(view, &received.report).is_some()
     };
     let sync = &view.state.sync;
     sync.is_on()
         && sync.met_by(|name, copy| {
-            name != holder && view.fresh(name).is_some_and(|heard| has_promised(heard, copy))
+            name != holder
+                && view
+                    .fresh(name)
+                    .is_some_and(|received| has_promised(received, copy))
         })
 }
 
@@ -355,10 +360,10 @@ fn current_promise(view: &View<'_>, report: &Report) -> Option<Promise> {
 }
 
 /// A member's PostgreSQL, if its data is the agreed copy of this database cluster.
-fn own_postgres<'a>(view: &View<'_>, heard: &'a ReceivedReport) -> Option<&'a PostgresReport> {
-    let member = view.state.member(heard.report.member())?;
-    let postgres = heard.report.postgres.as_ref()?;
-    let is_agreed = member.info.incarnation == heard.report.info.incarnation;
+fn own_postgres<'a>(view: &View<'_>, received: &'a ReceivedReport) -> Option<&'a PostgresReport> {
+    let member = view.state.member(received.report.member())?;
+    let postgres = received.report.postgres.as_ref()?;
+    let is_agreed = member.info.incarnation == received.report.info.incarnation;
     (is_agreed && postgres.system_id == view.state.system_id).then_some(postgres)
 }
 
@@ -373,18 +378,18 @@ fn whole_end(view: &View<'_>, report: &Report) -> Option<WalEnd> {
 
 /// Whether a standby's position was read after the primary's last stop. An older one, as in the first report of a daemon that was
 /// frozen, can show that the standby is ahead, but not that it is not.
-fn is_current(view: &View<'_>, heard: &ReceivedReport) -> bool {
-    let postgres = heard.report.postgres.as_ref();
+fn is_current(view: &View<'_>, received: &ReceivedReport) -> bool {
+    let postgres = received.report.postgres.as_ref();
     let is_probed = postgres.is_some_and(|postgres| postgres.replayed.is_some());
     let holder = view
         .state
         .primacy
         .last()
-        .and_then(|(name, _)| view.heard.get(name));
+        .and_then(|(name, _)| view.reports.get(name));
     let ended_at = holder
         .filter(|holder| has_ended(view, holder))
         .and_then(|holder| holder.ended_at);
-    !is_probed || heard.sampled_at() >= view.lead_since.max(ended_at.unwrap_or(view.held_since))
+    !is_probed || received.sampled_at() >= view.lead_since.max(ended_at.unwrap_or(view.held_since))
 }
 
 /// Whether a member may have whole records beyond `end` that its report does not show yet.
@@ -399,8 +404,8 @@ fn is_unread(view: &View<'_>, report: &Report, end: Option<WalEnd>) -> bool {
 
 /// The end of a standby's WAL, if it can only have come from the primary, whose WAL now ends at `primary`.
 pub(super) fn shared_end(view: &View<'_>, member: &Member, primary: WalEnd) -> Option<WalEnd> {
-    let heard = view.fresh(&member.info.name)?;
-    let (postgres, end) = (own_postgres(view, heard)?, whole_end(view, &heard.report)?);
+    let received = view.fresh(&member.info.name)?;
+    let (postgres, end) = (own_postgres(view, received)?, whole_end(view, &received.report)?);
     let may_differ = match status(view, member) {
         Some(WalStatus::Unchecked(from)) => from < primary,
         Some(WalStatus::Diverged(_) | WalStatus::Lost { .. }) => true,

@@ -56,8 +56,8 @@ mod tests {
     #[test]
     fn repeated_messages_are_logged_once_and_alternating_ones_are_throttled() {
         let mut throttle = LogThrottle::default();
-        let mut lines = |told: &[(&str, u64)]| -> Vec<bool> {
-            let each = told
+        let mut lines = |entries: &[(&str, u64)]| -> Vec<bool> {
+            let each = entries
                 .iter()
                 .map(|(line, at)| throttle.should_log(line, Moment(*at)));
             each.collect()

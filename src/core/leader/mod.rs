@@ -32,11 +32,11 @@ const CALM_TICK_MS: u64 = 150;
 /// The same while another node leads: only a change of leadership matters, and it wakes the loop itself.
 const FOLLOWER_TICK_MS: u64 = 200;
 /// Shortest interval between requests for reports, because each makes every node query its PostgreSQL.
-const POKE_EVERY_MS: u64 = 15;
+const REQUEST_EVERY_MS: u64 = 15;
 /// The same while the primary is silent, so that information about its PostgreSQL stays current.
-const POKE_SILENT_EVERY_MS: u64 = 100;
+const REQUEST_SILENT_EVERY_MS: u64 = 100;
 /// The same when the primary's daemon has just begun to refuse connections.
-const POKE_REFUSED_EVERY_MS: u64 = 25;
+const REQUEST_REFUSED_EVERY_MS: u64 = 25;
 /// For this long all members are asked repeatedly after that, because the processes of a node do not all end at once. Then a
 /// report is late, which is reason enough to ask.
 const REFUSAL_IS_NEW_MS: u64 = 500;
@@ -116,7 +116,7 @@ pub struct Core {
     wait_ms: Option<u64>,
     /// Since when the primary's daemon refuses connections.
     refused_since: Option<Moment>,
-    poked_at: Moment,
+    reports_requested_at: Moment,
     /// Since when reports are missing that another voter may receive.
     stuck_since: Option<Moment>,
     /// How many voters were given the leadership for that reason.
@@ -147,63 +147,67 @@ impl Core {
     }
 
     /// Decides what follows from an evaluation of the rules; without one this node does not lead.
-    pub fn step(&mut self, judgement: Option<Evaluation>, seen: &LeaderObservation<'_>) -> Vec<Action> {
-        let Some(judgement) = judgement else {
-            return self.follow(seen);
+    pub fn step(
+        &mut self,
+        evaluation: Option<Evaluation>,
+        observation: &LeaderObservation<'_>,
+    ) -> Vec<Action> {
+        let Some(evaluation) = evaluation else {
+            return self.follow(observation);
         };
-        self.leads_since.get_or_insert(seen.now);
-        let refused = self.is_newly_refused(seen);
-        self.wait_ms = Some(match judgement.changes_in_ms {
-            _ if refused => POKE_REFUSED_EVERY_MS,
-            _ if judgement.calm => CALM_TICK_MS,
+        self.leads_since.get_or_insert(observation.now);
+        let refused = self.is_newly_refused(observation);
+        self.wait_ms = Some(match evaluation.changes_in_ms {
+            _ if refused => REQUEST_REFUSED_EVERY_MS,
+            _ if evaluation.calm => CALM_TICK_MS,
             // A silence is evaluated as soon as it reaches a limit.
             changes => changes.unwrap_or(TICK_MS).min(TICK_MS),
         });
-        let was_alert = std::mem::replace(&mut self.alert, !judgement.calm || refused);
+        let was_alert = std::mem::replace(&mut self.alert, !evaluation.calm || refused);
         if self.alert && !was_alert {
             return vec![Action::Reevaluate];
         }
         let mut actions = Vec::new();
-        actions.extend(self.line(&judgement, seen.now));
-        actions.extend(self.poke(&judgement, refused, seen.now));
-        if judgement.silent_holder.is_none() {
+        actions.extend(self.line(&evaluation, observation.now));
+        actions.extend(self.request_reports(&evaluation, refused, observation.now));
+        if evaluation.silent_holder.is_none() {
             self.reachability = ReachabilityCheck::default();
         }
-        match judgement.verdict {
+        match evaluation.verdict {
             Verdict::Propose(act, reason) => {
                 self.stuck_since = None;
                 actions.push(Action::Propose(Box::new(Command {
-                    expected: Some(seen.state.revision),
-                    vote: judgement.vote,
-                    rule: judgement.rule.to_owned(),
+                    expected: Some(observation.state.revision),
+                    vote: evaluation.vote,
+                    rule: evaluation.rule.to_owned(),
                     reason,
-                    at_ms: seen.wall_ms,
+                    at_ms: observation.wall_ms,
                     act,
                 })));
             }
             Verdict::Wait(_) => {
-                let transfer = match &judgement.silent_holder {
-                    Some(silent_holder) => self.seek_hearer(silent_holder, seen, &mut actions),
+                let transfer = match &evaluation.silent_holder {
+                    Some(silent_holder) => self.find_reaching_voter(silent_holder, observation, &mut actions),
                     None => None,
                 };
-                actions.extend(transfer.or_else(|| self.stand(&judgement, seen)));
+                actions.extend(transfer.or_else(|| self.transfer_leadership(&evaluation, observation)));
             }
         }
         actions
     }
 
     /// Forgets what only a leader needs.
-    fn follow(&mut self, seen: &LeaderObservation<'_>) -> Vec<Action> {
+    fn follow(&mut self, observation: &LeaderObservation<'_>) -> Vec<Action> {
         *self = Self {
             throttle: std::mem::take(&mut self.throttle),
             transferred_at: self.transferred_at,
             turn: self.turn,
             ..Self::default()
         };
-        let why = seen
+        let why = observation
             .waiting
             .map(|why| crate::cluster::LeaderStatus::without_group(why).reason);
-        let due = why.filter(|why| self.throttle.should_remind(why, seen.now));
+        let due = why.filter(|why| self.throttle.should_remind(why, observation.now));
         let warning = |line| Action::Log {
             rule: None,
             line,
@@ -214,17 +218,17 @@ impl Core {
 
     /// Whether the primary's daemon has begun to refuse connections a moment ago, and the primary may be fenced before its lease
     /// expires.
-    fn is_newly_refused(&mut self, seen: &LeaderObservation<'_>) -> bool {
-        let since = self.refused_since.unwrap_or(seen.now);
-        self.refused_since = seen.holder_refuses.then_some(since);
-        seen.holder_refuses
-            && seen.now.since(since) < REFUSAL_IS_NEW_MS
-            && fence::may_fence_early(seen.state, seen.settings)
+    fn is_newly_refused(&mut self, observation: &LeaderObservation<'_>) -> bool {
+        let since = self.refused_since.unwrap_or(observation.now);
+        self.refused_since = observation.holder_refuses.then_some(since);
+        observation.holder_refuses
+            && observation.now.since(since) < REFUSAL_IS_NEW_MS
+            && fence::may_fence_early(observation.state, observation.settings)
     }
 
-    fn line(&mut self, judgement: &Evaluation, now: Moment) -> Option<Action> {
-        let rule = judgement.rule;
-        let line = match &judgement.verdict {
+    fn line(&mut self, evaluation: &Evaluation, now: Moment) -> Option<Action> {
+        let rule = evaluation.rule;
+        let line = match &evaluation.verdict {
             Verdict::Propose(_, reason) => Some(reason.clone()),
             Verdict::Wait(reason) => {
                 // The remaining lease time in the reason changes each time, so only the rule is compared.
@@ -239,46 +243,46 @@ impl Core {
                 is_due.then(|| format!("no action: {line}"))
             }
         };
-        let proposes = matches!(judgement.verdict, Verdict::Propose(..));
+        let proposes = matches!(evaluation.verdict, Verdict::Propose(..));
         line.map(|line| Action::Log {
             rule: proposes.then_some(rule),
             line,
             warns: matches!(
-                judgement.verdict,
+                evaluation.verdict,
                 Verdict::Propose(Act::CancelSwitchover { .. }, _)
             ),
         })
     }
 
-    fn poke(&mut self, judgement: &Evaluation, refused: bool, now: Moment) -> Option<Action> {
-        let pause_ms = match (judgement.wants_news, refused) {
-            (true, _) => POKE_EVERY_MS,
-            (_, true) => POKE_REFUSED_EVERY_MS,
-            _ if judgement.holder_late => POKE_SILENT_EVERY_MS,
+    fn request_reports(&mut self, evaluation: &Evaluation, refused: bool, now: Moment) -> Option<Action> {
+        let pause_ms = match (evaluation.wants_news, refused) {
+            (true, _) => REQUEST_EVERY_MS,
+            (_, true) => REQUEST_REFUSED_EVERY_MS,
+            _ if evaluation.holder_late => REQUEST_SILENT_EVERY_MS,
             _ => return None,
         };
-        if now.since(self.poked_at) < pause_ms {
+        if now.since(self.reports_requested_at) < pause_ms {
             return None;
         }
-        self.poked_at = now;
+        self.reports_requested_at = now;
         Some(Action::RequestReports)
     }
 
     /// Looks for a voter that reaches the silent primary, and transfers leadership to it.
-    fn seek_hearer(
+    fn find_reaching_voter(
         &mut self,
         silent_holder: &SilentHolder,
-        seen: &LeaderObservation<'_>,
+        observation: &LeaderObservation<'_>,
         actions: &mut Vec<Action>,
     ) -> Option<Action> {
-        let voters = eligible_voters(seen, &silent_holder.holder);
+        let voters = eligible_voters(observation, &silent_holder.holder);
         let holder = &silent_holder.holder;
-        let asked = self.reachability.due(&voters, silent_holder, seen.now);
-        if !asked.is_empty() {
+        let due = self.reachability.due(&voters, silent_holder, observation.now);
+        if !due.is_empty() {
             actions.push(Action::QueryReachability {
                 member: holder.clone(),
-                voters: asked,
-                asked_at: seen.now,
+                voters: due,
+                asked_at: observation.now,
             });
         }
         let to = self.reachability.successor(silent_holder)?;
@@ -288,54 +292,62 @@ impl Core {
     }
 
     /// Whether another node should lead although nothing is wrong with Raft.
-    fn stand(&mut self, judgement: &Evaluation, seen: &LeaderObservation<'_>) -> Option<Action> {
-        let rule = judgement.rule;
+    fn transfer_leadership(
+        &mut self,
+        evaluation: &Evaluation,
+        observation: &LeaderObservation<'_>,
+    ) -> Option<Action> {
+        let rule = evaluation.rule;
         if !rules::is_stuck(rule) {
             self.stuck_since = None;
-        } else if seen.now.since(*self.stuck_since.get_or_insert(seen.now)) > patience_ms(seen.state) {
+        } else if observation
+            .now
+            .since(*self.stuck_since.get_or_insert(observation.now))
+            > patience_ms(observation.state)
+        {
             // The voters in turn, so that each one gets to lead soon.
             self.stuck_since = None;
-            let place = self.turn.checked_rem(seen.caught_up.len()).unwrap_or(0);
+            let place = self.turn.checked_rem(observation.caught_up.len()).unwrap_or(0);
             self.turn = self.turn.wrapping_add(1);
             let why = "which may reach members that this node cannot".to_owned();
-            return seen
+            return observation
                 .caught_up
                 .get(place)
                 .map(|to| Action::Transfer { to: *to, why });
         }
         // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
         // first lease would wait for the next leader.
-        let settled = rule == rules::HEALTHY && seen.state.is_confirmed();
-        let holder = seen.state.primacy.holder();
-        let is_new = seen.now.since(self.leads_since?) < NEW_LEADER_MS;
-        let is_due = settled && !is_new && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
+        let settled = rule == rules::HEALTHY && observation.state.is_confirmed();
+        let holder = observation.state.primacy.holder();
+        let is_new = observation.now.since(self.leads_since?) < NEW_LEADER_MS;
+        let is_due = settled && !is_new && observation.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
         is_due.then_some(())?;
-        let cost = |id: &u64| judgement.leader_costs.get(id).copied();
-        let to = *seen
+        let cost = |id: &u64| evaluation.leader_costs.get(id).copied();
+        let to = *observation
             .caught_up
             .iter()
             .min_by_key(|id| cost(id).unwrap_or(u64::MAX))?;
-        let why = if holder == Some(seen.me) {
+        let why = if holder == Some(observation.me) {
             "because this node runs the primary".to_owned()
         } else {
             // An impaired leader is replaced by its successor: see `sites::leader_successor`.
-            let own =
-                cost(&seen.state.member(seen.me)?.info.raft_id).filter(|own| *own < sites::IMPAIRED_MS)?;
+            let own = cost(&observation.state.member(observation.me)?.info.raft_id)
+                .filter(|own| *own < sites::IMPAIRED_MS)?;
             let is_better = cost(&to)? + BETTER_BY_MS < own;
             is_better.then(|| "whose location allows a faster failover".to_owned())?
         };
-        self.transferred_at = seen.now;
+        self.transferred_at = observation.now;
         Some(Action::Transfer { to, why })
     }
 }
 
 /// Voters that could lead.
-fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64> {
-    let members = seen.state.members.values().map(|member| &member.info);
+fn eligible_voters(observation: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64> {
+    let members = observation.state.members.values().map(|member| &member.info);
     members
         .filter(|info| info.name != *holder)
         .map(|info| info.raft_id)
-        .filter(|id| seen.caught_up.contains(id))
+        .filter(|id| observation.caught_up.contains(id))
         .collect()
 }
 
@@ -381,7 +393,7 @@ mod tests {
         ] {
             let mut core = Core::default();
             let target_after = |ms: u64| {
-                let seen = LeaderObservation {
+                let observation = LeaderObservation {
                     me: &MemberName::from("b"),
                     now: Moment(60_000 + ms),
                     wall_ms: 0,
@@ -391,7 +403,7 @@ mod tests {
                     holder_refuses: false,
                     waiting: None,
                 };
-                let actions = core.step(Some(evaluation(rule)), &seen);
+                let actions = core.step(Some(evaluation(rule)), &observation);
                 actions.iter().find_map(|action| match action {
                     Action::Transfer { to, .. } => Some(*to),
                     _ => None,
@@ -410,7 +422,7 @@ mod tests {
         let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
         let mut core = Core::default();
         let mut transfers_after = |ms: u64| {
-            let seen = LeaderObservation {
+            let observation = LeaderObservation {
                 me: &MemberName::from("a"),
                 now: Moment(60_000 + ms),
                 wall_ms: 0,
@@ -420,7 +432,7 @@ mod tests {
                 holder_refuses: false,
                 waiting: None,
             };
-            let actions = core.step(Some(evaluation(rules::HEALTHY)), &seen);
+            let actions = core.step(Some(evaluation(rules::HEALTHY)), &observation);
             actions
                 .iter()
                 .any(|action| matches!(action, Action::Transfer { .. }))

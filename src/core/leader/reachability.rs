@@ -44,7 +44,7 @@ pub(super) struct ReachabilityCheck {
     /// Voters whose answer is missing.
     awaited: BTreeSet<u64>,
     /// Voters that had a fresh report of the primary in every answer so far: time of the first and the last answer.
-    hearing: BTreeMap<u64, (Moment, Moment)>,
+    reaching: BTreeMap<u64, (Moment, Moment)>,
     /// Largest age of a fresh report, ms.
     max_age_ms: u64,
 }
@@ -57,9 +57,9 @@ impl ReachabilityCheck {
             return;
         }
         if answer.age_ms.is_some_and(|age_ms| age_ms <= self.max_age_ms) {
-            self.hearing.entry(voter).or_insert((at, at)).1 = at;
+            self.reaching.entry(voter).or_insert((at, at)).1 = at;
         } else {
-            self.hearing.remove(&voter);
+            self.reaching.remove(&voter);
         }
     }
 
@@ -72,9 +72,9 @@ impl ReachabilityCheck {
         }
         // A missing answer proves nothing.
         for silent in std::mem::take(&mut self.awaited) {
-            self.hearing.remove(&silent);
+            self.reaching.remove(&silent);
         }
-        self.hearing.retain(|voter, _| voters.contains(voter));
+        self.reaching.retain(|voter, _| voters.contains(voter));
         self.asked_at = now;
         self.awaited.extend(voters);
         self.max_age_ms = silent_holder.max_report_age_ms;
@@ -83,7 +83,7 @@ impl ReachabilityCheck {
 
     /// The voter that should lead.
     pub(super) fn successor(&self, silent_holder: &SilentHolder) -> Option<u64> {
-        let mut successors = self.hearing.iter().filter(|_| silent_holder.is_overdue);
+        let mut successors = self.reaching.iter().filter(|_| silent_holder.is_overdue);
         successors
             .find(|(_, (first, last))| last.since(*first) > silent_holder.max_report_age_ms)
             .map(|(voter, _)| *voter)

@@ -12,25 +12,29 @@ fn silent_holder(is_overdue: bool) -> SilentHolder {
 #[test]
 fn a_primary_is_unreachable_from_a_late_report_until_its_lease_expires() {
     let mut scenario = Scenario::healthy_cluster(&["a", "b", "c"]);
-    let seen = |scenario: &Scenario| scenario.view().silent_holder();
+    let observed = |scenario: &Scenario| scenario.view().silent_holder();
     scenario.apply_line("time: +299");
-    assert_eq!(seen(&scenario), None);
+    assert_eq!(observed(&scenario), None);
     scenario.apply_line("time: +1");
-    assert_eq!(seen(&scenario), Some(silent_holder(false)));
+    assert_eq!(observed(&scenario), Some(silent_holder(false)));
     // It stops PostgreSQL 0.5 s before the end of its lease of 2 s.
     scenario.apply_line("time: +449");
-    assert_eq!(seen(&scenario), Some(silent_holder(false)));
+    assert_eq!(observed(&scenario), Some(silent_holder(false)));
     scenario.apply_line("time: +1");
-    assert_eq!(seen(&scenario), Some(silent_holder(true)));
+    assert_eq!(observed(&scenario), Some(silent_holder(true)));
     scenario.apply_line("hear: a");
-    assert_eq!(seen(&scenario), None);
+    assert_eq!(observed(&scenario), None);
     scenario.apply_line("time: +3000");
-    assert_eq!(seen(&scenario), None, "nobody's lead renews a lease that is over");
+    assert_eq!(
+        observed(&scenario),
+        None,
+        "nobody's lead renews a lease that is over"
+    );
     // A new leader will receive reports soon.
     scenario.apply_line("time: granted=10 leads=299");
-    assert_eq!(seen(&scenario), None);
+    assert_eq!(observed(&scenario), None);
     scenario.apply_line("time: leads=300");
-    assert_eq!(seen(&scenario), Some(silent_holder(true)));
+    assert_eq!(observed(&scenario), Some(silent_holder(true)));
 }
 
 fn answer_at(at: Moment, age_ms: Option<u64>) -> VoterAnswer {

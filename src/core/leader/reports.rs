@@ -20,7 +20,7 @@ const SAME_NAME_MS: u64 = 2_000;
 /// for a late wake-up.
 const CALM_MS: u64 = 200;
 /// Time that members need to report again after the leader was stalled, ms.
-const HEARD_AGAIN_MS: u64 = 3_000;
+const STALL_GRACE_MS: u64 = 3_000;
 
 /// The members' reports and the leader's memory.
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct News {
 
 #[derive(Default)]
 struct Inner {
-    heard: BTreeMap<MemberName, ReceivedReport>,
+    reports: BTreeMap<MemberName, ReceivedReport>,
     lead: Option<(Vote, Moment)>,
     last_grant: Option<(Epoch, Moment)>,
     /// The last grant of the proxies' virtual IP address.
@@ -78,9 +78,12 @@ impl Inner {
         if self.sync.0 != sync {
             self.sync = (sync, now);
         }
-        let asked = state.switchover.as_ref().map_or(Revision(0), |asked| asked.asked);
-        if self.asked.0 != asked {
-            self.asked = (asked, now);
+        let switchover = state
+            .switchover
+            .as_ref()
+            .map_or(Revision(0), |switchover| switchover.asked);
+        if self.asked.0 != switchover {
+            self.asked = (switchover, now);
         }
         let began = |since| (since, self.phases.get(&since).copied().unwrap_or(now));
         self.phases = state.running().map(|procedure| began(procedure.since)).collect();
@@ -97,7 +100,7 @@ impl Inner {
             now,
             state: agreed.state,
             settings: agreed.settings,
-            heard: &self.heard,
+            reports: &self.reports,
             lead_since,
             last_grant: granted.map(|(_, at)| at),
             held_since: self.held.1,
@@ -127,16 +130,16 @@ impl Inner {
         };
         if run(report).is_some()
             && self
-                .heard
+                .reports
                 .get(holder)
                 .is_some_and(|old| run(&old.report) != run(report))
         {
             self.sync.1 = now;
         }
         let before = self
-            .heard
+            .reports
             .get(holder)
-            .and_then(|heard| Some((heard.report.postgres.clone()?, heard.sampled_at())));
+            .and_then(|received| Some((received.report.postgres.clone()?, received.sampled_at())));
         let (Some((before, before_at)), Some(present)) = (before, &report.postgres) else {
             return;
         };
@@ -145,12 +148,12 @@ impl Inner {
         let silent_ms = sampled_at
             .since(before_at)
             .saturating_sub(2 * settings.report_interval_ms);
-        for heard in self
-            .heard
+        for received in self
+            .reports
             .values_mut()
-            .filter(|heard| streams(&heard.report, epoch))
+            .filter(|received| streams(&received.report, epoch))
         {
-            heard.streamed_at = heard.streamed_at.plus(silent_ms);
+            received.streamed_at = received.streamed_at.plus(silent_ms);
         }
         let moving = present.senders.iter().filter(|sender| {
             let earlier = before.senders.iter().find(|earlier| earlier.name == sender.name);
@@ -158,12 +161,12 @@ impl Inner {
             sender.streaming && (advanced || sender.flushed >= before.location)
         });
         for sender in moving {
-            let found = self.heard.iter_mut().find(|(name, heard)| {
-                let counts = state.sync.counts(name, heard.report.info.incarnation);
+            let found = self.reports.iter_mut().find(|(name, received)| {
+                let counts = state.sync.counts(name, received.report.info.incarnation);
                 name.as_str().eq_ignore_ascii_case(&sender.name) || !counts && sender.name == name.uncounted()
             });
-            if let Some((_, heard)) = found.filter(|(_, heard)| streams(&heard.report, epoch)) {
-                heard.streamed_at = sampled_at;
+            if let Some((_, received)) = found.filter(|(_, received)| streams(&received.report, epoch)) {
+                received.streamed_at = sampled_at;
             }
         }
     }
@@ -240,8 +243,8 @@ impl MemberReports {
             inner.last_grant = None;
             inner.vip_holder = None;
             inner.withheld = None;
-            for heard in inner.heard.values_mut() {
-                heard.followed_at = heard.followed_at.max(now);
+            for received in inner.reports.values_mut() {
+                received.followed_at = received.followed_at.max(now);
             }
             drop(inner);
             self.wake();
@@ -252,7 +255,7 @@ impl MemberReports {
     pub fn stood_still(&self, state: &State, now: Moment) {
         let wait_ms = lease::move_at(Moment(0), None, state.wait_ttl_ms).0;
         if let Some((_, since)) = &mut self.lock().lead {
-            *since = Moment((now.0 + HEARD_AGAIN_MS).saturating_sub(wait_ms)).max(*since);
+            *since = Moment((now.0 + STALL_GRACE_MS).saturating_sub(wait_ms)).max(*since);
         }
     }
 
@@ -263,8 +266,8 @@ impl MemberReports {
             return;
         }
         inner
-            .heard
-            .retain(|name, heard| state.members.contains_key(name) || now.since(heard.at) < 10_000);
+            .reports
+            .retain(|name, received| state.members.contains_key(name) || now.since(received.at) < 10_000);
         drop(inner);
         self.wake();
     }
@@ -280,7 +283,7 @@ impl MemberReports {
     ) -> Option<String> {
         let mut inner = self.lock();
         let name = report.member().clone();
-        let old = inner.heard.get(&name);
+        let old = inner.reports.get(&name);
         let now = old.map_or(now, |old| now.max(old.at));
         if let Some(other) = old
             && is_namesake(&other.report.info, &report.info)
@@ -299,19 +302,23 @@ impl MemberReports {
         if let Some(old) = old.filter(|old| ended(&old.report)) {
             keep_ended(&old.report.epoch_claim, &mut report.epoch_claim, state.epoch);
         }
-        let first_said = old.filter(|old| ended(&old.report)).and_then(|old| old.ended_at);
-        let ended_at = ended(&report).then(|| first_said.unwrap_or(now));
+        let first_reported = old.filter(|old| ended(&old.report)).and_then(|old| old.ended_at);
+        let ended_at = ended(&report).then(|| first_reported.unwrap_or(now));
         // A standby's first report after the end of the epoch has its final position, even if that is unchanged.
-        let is_awaited =
-            |old: &ReceivedReport| inner.heard.values().any(|holder| holder.ended_at >= Some(old.at));
+        let is_awaited = |old: &ReceivedReport| {
+            inner
+                .reports
+                .values()
+                .any(|holder| holder.ended_at >= Some(old.at))
+        };
         let has_late_voter = !report.late_responses.is_empty() && state.primacy.holder() == Some(&name);
         let important =
             has_late_voter || old.is_none_or(|old| old.report.differs(&report) || is_awaited(old));
         let position = state
             .primacy
             .held()
-            .and_then(|(holder, _)| inner.heard.get(holder))
-            .and_then(|heard| heard.report.postgres.as_ref())
+            .and_then(|(holder, _)| inner.reports.get(holder))
+            .and_then(|received| received.report.postgres.as_ref())
             .and_then(|postgres| postgres.location);
         let limit = settings.maximum_lag_on_failover;
         let followed_at = if follows(&report, state.epoch, position, limit) {
@@ -321,12 +328,12 @@ impl MemberReports {
         };
         let streamed_at = old.map_or(Moment(0), |old| old.streamed_at);
         let is_steady = |old: &&ReceivedReport| {
-            now.since(old.at) < HEARD_AGAIN_MS.max(3 * settings.report_interval_ms)
+            now.since(old.at) < STALL_GRACE_MS.max(3 * settings.report_interval_ms)
                 && streams(&report, state.epoch)
         };
         let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
         inner.note_streams(&report, state, settings, now);
-        inner.heard.insert(
+        inner.reports.insert(
             name,
             ReceivedReport {
                 report,
@@ -347,31 +354,31 @@ impl MemberReports {
     /// Whether a later report of the same daemon run is known.
     pub fn knows_later(&self, report: &Report) -> bool {
         let inner = self.lock();
-        let old = inner.heard.get(report.member());
+        let old = inner.reports.get(report.member());
         old.is_some_and(|old| is_later(&old.report, report))
     }
 
     /// Milliseconds since the last report of a member.
     pub fn silence_ms(&self, member: &MemberName, now: Moment) -> Option<u64> {
         let inner = self.lock();
-        inner.heard.get(member).map(|heard| now.since(heard.at))
+        inner.reports.get(member).map(|received| now.since(received.at))
     }
 
     /// Whether a member's newest report says that its epoch has ended.
     pub fn has_ended(&self, member: &MemberName) -> bool {
         let inner = self.lock();
-        let heard = inner.heard.get(member);
-        heard.is_some_and(|heard| heard.ended_at.is_some())
+        let received = inner.reports.get(member);
+        received.is_some_and(|received| received.ended_at.is_some())
     }
 
     /// All newest reports with their ages.
     pub fn digest(&self, now: Moment) -> Vec<AgedReport> {
         let inner = self.lock();
-        let seen = |heard: &ReceivedReport| AgedReport {
-            report: heard.report.clone(),
-            age_ms: now.since(heard.at),
+        let aged = |received: &ReceivedReport| AgedReport {
+            report: received.report.clone(),
+            age_ms: now.since(received.at),
         };
-        inner.heard.values().map(seen).collect()
+        inner.reports.values().map(aged).collect()
     }
 
     /// The newest verdict, for `matriarch explain` and the API.
@@ -381,20 +388,26 @@ impl MemberReports {
 
     /// Grants a lease if this node leads, the epoch is the agreed one and no verdict has ended it. Call it only after
     /// a quorum has confirmed the leadership since the report arrived.
-    pub fn grant(&self, asker: &MemberName, epoch: Epoch, state: &State, now: Moment) -> Option<LeaseGrant> {
+    pub fn grant(
+        &self,
+        requester: &MemberName,
+        epoch: Epoch,
+        state: &State,
+        now: Moment,
+    ) -> Option<LeaseGrant> {
         let mut inner = self.lock();
         let (holder, held) = state.primacy.held()?;
         if !inner.note_agreed(state, now) {
             return None;
         }
         let refused = inner.lead.is_none()
-            || holder != asker
+            || holder != requester
             || held != epoch
             || [inner.withheld, inner.overruled].contains(&Some(epoch));
         let ended = inner
-            .heard
-            .get(asker)
-            .is_some_and(|heard| heard.ended_at.is_some());
+            .reports
+            .get(requester)
+            .is_some_and(|received| received.ended_at.is_some());
         if refused || ended {
             return None;
         }
@@ -413,16 +426,16 @@ impl MemberReports {
 
     /// Grants the proxies' virtual IP address to this member, if it is the chosen holder; returns for how many ms.
     /// Call it only after a quorum has confirmed the leadership since the report arrived.
-    pub fn grant_address(&self, asker: &MemberName, state: &State, now: Moment) -> Option<u64> {
+    pub fn grant_address(&self, requester: &MemberName, state: &State, now: Moment) -> Option<u64> {
         let mut inner = self.lock();
         let (_, lead_since) = inner.lead?;
         let granted = inner.vip_holder.as_ref();
-        let chosen = vip::vip_holder(&inner.heard, granted, lead_since, state.wait_ttl_ms, now)?;
-        if chosen != asker {
+        let chosen = vip::vip_holder(&inner.reports, granted, lead_since, state.wait_ttl_ms, now)?;
+        if chosen != requester {
             return None;
         }
         inner.vip_holder = Some(VipGrant {
-            to: asker.clone(),
+            to: requester.clone(),
             at: now,
         });
         Some(state.ttl_ms)
@@ -442,12 +455,12 @@ impl MemberReports {
     pub fn leader_successor(&self, state: &State, leader: u64, voters: &[u64], now: Moment) -> Option<u64> {
         let inner = self.lock();
         let recent = inner
-            .heard
+            .reports
             .values()
-            .filter(|heard| now.since(heard.at) < state.ttl_ms / 2);
+            .filter(|received| now.since(received.at) < state.ttl_ms / 2);
         sites::leader_successor(
             state,
-            &Vec::from_iter(recent.map(|heard| &heard.report)),
+            &Vec::from_iter(recent.map(|received| &received.report)),
             leader,
             voters,
         )
@@ -468,13 +481,14 @@ impl MemberReports {
         };
         let holder = state.primacy.holder().and_then(|holder| view.fresh(holder));
         let is_ending = state.switchover.is_some()
-            && holder.is_some_and(|heard| heard.report.postgres.as_ref().is_some_and(|it| it.reading_wal));
-        let is_pausing = holder.is_some_and(|heard| heard.report.pause_request.is_some());
+            && holder
+                .is_some_and(|received| received.report.postgres.as_ref().is_some_and(|it| it.reading_wal));
+        let is_pausing = holder.is_some_and(|received| received.report.pause_request.is_some());
         let wants_news = is_ending
             || is_pausing
             || view
                 .ended()
-                .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
+                .is_some_and(|(received, ..)| received.ended_at == Some(received.at));
         let reason = match &verdict {
             Verdict::Wait(reason) | Verdict::Propose(_, reason) => reason.clone(),
         };
@@ -487,10 +501,10 @@ impl MemberReports {
         let silent_holder = view.silent_holder();
         let patience = view.shortest_limit_ms();
         let is_late = view.required_ttl_ms() >= state.ttl_ms;
-        let left = |heard: &ReceivedReport| patience.saturating_sub(now.since(heard.at));
+        let left = |received: &ReceivedReport| patience.saturating_sub(now.since(received.at));
         let calm = rule == crate::decide::rules::HEALTHY
             && !is_pausing
-            && inner.heard.values().all(|heard| left(heard) > CALM_MS);
+            && inner.reports.values().all(|received| left(received) > CALM_MS);
         let standing = LeaderStatus {
             rule: rule.to_owned(),
             reason,
@@ -526,13 +540,13 @@ impl MemberReports {
         agreed: &Agreed<'_>,
         now: Moment,
         wall_ms: u64,
-        look: impl FnOnce(&View<'_>) -> T,
+        inspect: impl FnOnce(&View<'_>) -> T,
     ) -> Option<T> {
         let mut inner = self.lock();
         if !inner.note_agreed(agreed.state, now) {
             return None;
         }
-        inner.view(agreed, now, wall_ms).map(|(_, view)| look(&view))
+        inner.view(agreed, now, wall_ms).map(|(_, view)| inspect(&view))
     }
 
     /// Allows leases of the epoch again after a proposal that certainly changed nothing.
@@ -546,8 +560,8 @@ impl MemberReports {
 
 /// Keeps the end of an epoch final: a daemon that was stopped while its guard fenced PostgreSQL may wake up and send
 /// an older claim.
-fn keep_ended(said: &EpochClaim, new: &mut EpochClaim, epoch: Epoch) {
-    match (said, &mut *new) {
+fn keep_ended(known: &EpochClaim, new: &mut EpochClaim, epoch: Epoch) {
+    match (known, &mut *new) {
         (
             EpochClaim::Ended { end, .. },
             EpochClaim::Ended {
@@ -556,7 +570,7 @@ fn keep_ended(said: &EpochClaim, new: &mut EpochClaim, epoch: Epoch) {
         ) if *of == epoch => {
             *read = read.or(*end);
         }
-        _ => new.clone_from(said),
+        _ => new.clone_from(known),
     }
 }
 

@@ -85,19 +85,19 @@ impl TestLeader {
     }
 
     /// Applies the verdict without recording the new state in the reports.
-    fn apply_verdict(&mut self, judgement: Evaluation) {
-        let Verdict::Propose(act, reason) = judgement.verdict else {
-            panic!("{} proposes nothing", judgement.rule);
+    fn apply_verdict(&mut self, evaluation: Evaluation) {
+        let Verdict::Propose(act, reason) = evaluation.verdict else {
+            panic!("{} proposes nothing", evaluation.rule);
         };
         let command = crate::cluster::Command {
             expected: Some(self.scenario.state.revision),
-            vote: judgement.vote,
-            rule: judgement.rule.to_owned(),
+            vote: evaluation.vote,
+            rule: evaluation.rule.to_owned(),
             reason,
             at_ms: 0,
             act,
         };
-        let outcome = apply::apply(&mut self.scenario.state, &command, judgement.vote);
+        let outcome = apply::apply(&mut self.scenario.state, &command, evaluation.vote);
         assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
     }
 
@@ -115,8 +115,8 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     let mut leader = TestLeader::open();
     assert_eq!(leader.rule(), "primary-running");
     let pause = |leader: &TestLeader| {
-        let judgement = leader.judge().unwrap();
-        (judgement.calm, judgement.changes_in_ms)
+        let evaluation = leader.judge().unwrap();
+        (evaluation.calm, evaluation.changes_in_ms)
     };
     assert_eq!(pause(&leader), (true, Some(500)));
     leader.advance(299);
@@ -271,8 +271,8 @@ fn a_new_term_or_epoch_stops_withholding_the_lease() {
 
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    let judgement = leader.judge().unwrap();
-    leader.apply_verdict(judgement);
+    let evaluation = leader.judge().unwrap();
+    leader.apply_verdict(evaluation);
     assert!(leader.grant("b", Epoch(2)).is_some());
     assert_eq!(leader.grant("a", FIRST), None);
 }
@@ -282,8 +282,8 @@ fn a_state_read_before_a_failover_grants_no_lease_after_it() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     let before = leader.scenario.state.clone();
-    let judgement = leader.judge().unwrap();
-    leader.apply_verdict(judgement);
+    let evaluation = leader.judge().unwrap();
+    leader.apply_verdict(evaluation);
     leader
         .reports
         .note_state(&leader.scenario.state, leader.scenario.now);
@@ -291,21 +291,21 @@ fn a_state_read_before_a_failover_grants_no_lease_after_it() {
         .reports
         .grant(&"a".into(), FIRST, &before, leader.scenario.now);
     assert_eq!(late, None, "a was deposed while its answer was being written");
-    let judgement = leader.reports.judge(
+    let evaluation = leader.reports.judge(
         &agreed(&before, &leader.scenario.settings),
         leader.scenario.now,
         leader.scenario.wall_ms,
         true,
     );
-    assert!(judgement.is_none(), "nor is anything judged by it");
+    assert!(evaluation.is_none(), "nor is anything judged by it");
 }
 
 #[test]
 fn a_new_holder_gets_a_full_lease_period_even_before_the_state_is_observed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    let judgement = leader.judge().unwrap();
-    leader.apply_verdict(judgement);
+    let evaluation = leader.judge().unwrap();
+    leader.apply_verdict(evaluation);
     assert_eq!(
         leader.rule(),
         "await-lease-expiry",
@@ -358,7 +358,7 @@ fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
     let mut leader = TestLeader::open();
     leader.advance(1_000);
     let trouble = |leader: &TestLeader| {
-        leader.reports.lock().heard[&"a".into()]
+        leader.reports.lock().reports[&"a".into()]
             .report
             .unpromotable
             .clone()
@@ -390,7 +390,7 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
             why: "fenced".to_owned(),
         };
     });
-    let said = leader.scenario.now;
+    let reported_at = leader.scenario.now;
     for run in [0, 9] {
         leader.advance(10);
         leader.hear("a", |report| report.run = run);
@@ -404,10 +404,10 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
             report.epoch_claim = EpochClaim::None;
         });
         let inner = leader.reports.lock();
-        let heard = &inner.heard[&"a".into()];
-        assert_eq!(heard.ended_at, Some(said));
+        let received = &inner.reports[&"a".into()];
+        assert_eq!(received.ended_at, Some(reported_at));
         assert!(matches!(
-            heard.report.epoch_claim,
+            received.report.epoch_claim,
             EpochClaim::Ended { epoch: FIRST, .. }
         ));
     }
@@ -416,24 +416,24 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
         timeline: Timeline(1),
         lsn: Lsn(500),
     };
-    for end_said in [Some(end), None] {
+    for reported_end in [Some(end), None] {
         leader.advance(10);
         leader.hear("a", |report| {
             report.run = 9;
             report.epoch_claim = EpochClaim::Ended {
                 epoch: FIRST,
-                end: end_said,
+                end: reported_end,
                 why: "PostgreSQL is gone".to_owned(),
             };
         });
         let inner = leader.reports.lock();
-        let epoch_claim = &inner.heard[&"a".into()].report.epoch_claim;
+        let epoch_claim = &inner.reports[&"a".into()].report.epoch_claim;
         assert!(matches!(epoch_claim, EpochClaim::Ended { end: known, .. } if *known == Some(end)));
     }
     leader.scenario.state.epoch = Epoch(2);
     leader.hear("a", |report| report.run = 9);
     assert!(matches!(
-        leader.reports.lock().heard[&"a".into()].report.epoch_claim,
+        leader.reports.lock().reports[&"a".into()].report.epoch_claim,
         EpochClaim::Holding { .. }
     ));
 }
@@ -442,14 +442,14 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
 fn each_epoch_end_is_timestamped_by_its_first_report() {
     let mut leader = TestLeader::open();
     leader.end(FIRST);
-    let said = leader.scenario.now;
+    let reported_at = leader.scenario.now;
     leader.advance(10);
     leader.end(FIRST);
-    let ended_at = |leader: &TestLeader| leader.reports.lock().heard[&"a".into()].ended_at;
-    assert_eq!(ended_at(&leader), Some(said));
+    let ended_at = |leader: &TestLeader| leader.reports.lock().reports[&"a".into()].ended_at;
+    assert_eq!(ended_at(&leader), Some(reported_at));
     leader.advance(300);
-    let judgement = leader.judge().unwrap();
-    assert_eq!(judgement.rule, "promote-caught-up");
+    let evaluation = leader.judge().unwrap();
+    assert_eq!(evaluation.rule, "promote-caught-up");
     leader.scenario.state.epoch = Epoch(2);
     leader.end(Epoch(2));
     assert_eq!(ended_at(&leader), Some(leader.scenario.now));
@@ -464,7 +464,7 @@ fn of_two_nodes_with_one_name_the_first_is_kept_while_a_lease_of_it_may_run() {
     };
     assert_eq!(leader.hear("a", twin), Some("a:2222".to_owned()));
     assert_eq!(
-        leader.reports.lock().heard[&"a".into()].report,
+        leader.reports.lock().reports[&"a".into()].report,
         leader.report("a")
     );
     leader.advance(2_119);
@@ -494,7 +494,7 @@ fn a_former_member_is_dropped_after_ten_seconds_without_reports() {
         .note_state(&leader.scenario.state, leader.scenario.now);
     let left = leader.reports.digest(leader.scenario.now);
     assert_eq!(left.len(), 2, "members stay however silent they are");
-    assert!(left.iter().all(|seen| seen.age_ms == 10_000));
+    assert!(left.iter().all(|aged| aged.age_ms == 10_000));
 }
 
 #[test]
@@ -517,12 +517,12 @@ fn the_status_names_the_rule_and_why_each_member_is_ineligible() {
     leader.judge();
     let standing = leader.reports.standing();
     assert_eq!(standing.rule, "primary-running");
-    let whys: Vec<_> = standing
+    let reasons: Vec<_> = standing
         .candidates
         .iter()
         .map(|(_, why)| why.as_deref())
         .collect();
-    assert_eq!(whys, [Some("it is the primary"), None, None]);
+    assert_eq!(reasons, [Some("it is the primary"), None, None]);
 }
 
 #[test]
@@ -602,7 +602,7 @@ fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
         });
         let scenario = &leader.scenario;
         let agreed = agreed(&scenario.state, &scenario.settings);
-        let since = |view: &View<'_>| view.now.since(view.heard[&"b".into()].streamed_at);
+        let since = |view: &View<'_>| view.now.since(view.reports[&"b".into()].streamed_at);
         leader.reports.look(&agreed, scenario.now, 0, since).unwrap()
     };
     stalled_ms(1, 100);

@@ -16,10 +16,10 @@ use crate::decide::{candidate, sites};
 use crate::procedure::overlap::{Activity, admit};
 
 /// Checks a request that arrived at `received`, and decides what to propose.
-pub fn ask(view: &View<'_>, order: &SwitchoverRequest, received: Moment) -> Result<Decision, Refusal> {
-    let asked = check_request(view, order)?;
-    if let Some(SwitchoverUnderWay { to, .. }) = &asked.under_way
-        && !asked.failover
+pub fn ask(view: &View<'_>, request: &SwitchoverRequest, received: Moment) -> Result<Decision, Refusal> {
+    let switchover = check_request(view, request)?;
+    if let Some(SwitchoverUnderWay { to, .. }) = &switchover.under_way
+        && !switchover.failover
         && !knows_slots(view, to, received)
     {
         return Err(refusal!(
@@ -28,14 +28,14 @@ pub fn ask(view: &View<'_>, order: &SwitchoverRequest, received: Moment) -> Resu
         ));
     }
     // Unless it is scheduled, the node that received the request waits for the outcome and answers with that.
-    let text = asked
+    let text = switchover
         .at
         .as_ref()
-        .map(|_| format!("{} scheduled", title(asked.word())));
+        .map(|_| format!("{} scheduled", title(switchover.word())));
     let done = RequestResult::text(ResultCode::Accepted, text.unwrap_or_default());
-    let (word, reason) = (asked.word(), describe(&asked));
+    let (word, reason) = (switchover.word(), describe(&switchover));
     Ok(Decision::Propose(
-        Box::new(Act::RequestSwitchover(asked)),
+        Box::new(Act::RequestSwitchover(switchover)),
         word,
         reason,
         done,
@@ -56,38 +56,38 @@ pub fn cancel(state: &State) -> Result<Decision, Refusal> {
     let scheduled = state
         .switchover
         .as_ref()
-        .filter(|asked| asked.under_way.is_none());
-    let asked = scheduled
+        .filter(|switchover| switchover.under_way.is_none());
+    let switchover = scheduled
         .ok_or_else(|| refusal!(NotFound, "no switchover is scheduled"))?
         .asked;
     let reason = "an operator deleted the scheduled switchover".to_owned();
     Ok(Decision::done(
-        Act::CancelSwitchover { asked },
+        Act::CancelSwitchover { asked: switchover },
         "switchover",
         reason,
         "scheduled switchover deleted",
     ))
 }
 
-fn describe(asked: &Switchover) -> String {
+fn describe(switchover: &Switchover) -> String {
     let name =
         |name: &Option<MemberName>, none: &str| name.as_ref().map_or(none.to_owned(), ToString::to_string);
     let (from, to) = (
-        name(&asked.from, "the current primary"),
-        name(&asked.to, "the best candidate"),
+        name(&switchover.from, "the current primary"),
+        name(&switchover.to, "the best candidate"),
     );
-    let at = asked
+    let at = switchover
         .at
         .as_ref()
         .map_or(String::new(), |at| format!(", scheduled for {}", at.iso));
-    let loss = if asked.accept_loss {
+    let loss = if switchover.accept_loss {
         "; acknowledged commits may be lost"
     } else {
         ""
     };
     format!(
         "an operator requested a {} from {from} to {to}{at}{loss}",
-        asked.word()
+        switchover.word()
     )
 }
 
@@ -102,24 +102,24 @@ pub fn title(word: &str) -> String {
 ///
 /// # Errors
 /// Patroni's status code and message if the request is refused.
-pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switchover, Refusal> {
-    let candidate = order.candidate.as_deref();
-    if order.failover && candidate.is_none() {
+pub fn check_request(view: &View<'_>, request: &SwitchoverRequest) -> Result<Switchover, Refusal> {
+    let candidate = request.candidate.as_deref();
+    if request.failover && candidate.is_none() {
         return Err(refusal!(
             Invalid,
             "Failover could be performed only to a specific candidate"
         ));
     }
     // A failover from a named leader is a switchover.
-    let failover = order.failover && order.leader.is_none();
+    let failover = request.failover && request.leader.is_none();
     let action = if failover { "failover" } else { "switchover" };
-    if !failover && order.leader.is_none() {
+    if !failover && request.leader.is_none() {
         return Err(refusal!(
             Invalid,
             "Switchover could be performed only from a specific leader"
         ));
     }
-    let at = match &order.scheduled_at {
+    let at = match &request.scheduled_at {
         Some(_) if failover => return Err(refusal!(Invalid, "Failover can't be scheduled")),
         Some(_) if view.state.pause.is_on() => {
             return Err(refusal!(Invalid, "Can't schedule switchover in the paused state"));
@@ -133,18 +133,18 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switc
             "Switchover is possible only to a specific candidate in a paused state"
         ));
     }
-    if !failover && order.leader.as_deref() == candidate {
+    if !failover && request.leader.as_deref() == candidate {
         return Err(refusal!(Invalid, "Switchover target and source are the same"));
     }
     if let Some(present) = view
         .state
         .switchover
         .as_ref()
-        .filter(|asked| asked.under_way.is_some())
+        .filter(|switchover| switchover.under_way.is_some())
         && !(failover
             && view
                 .holding()
-                .is_none_or(|heard| heard.report.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()))
+                .is_none_or(|received| received.report.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()))
     {
         return Err(refusal!(Conflict, "a {} is already in progress", present.word()));
     }
@@ -154,22 +154,22 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switc
     let to = candidate.map(MemberName::from);
     let under_way = match at {
         Some(_) => None,
-        None => Some(begin_now(view, order, failover, action)?),
+        None => Some(begin_now(view, request, failover, action)?),
     };
     // A scheduled switchover is not checked for whether it is possible now, but its names must be members.
     let is_unknown = |name: &str| at.is_some() && view.state.member(&name.into()).is_none();
     if candidate.is_some_and(is_unknown) {
         return Err(refusal!("candidate does not exists"));
     }
-    if order.leader.as_deref().is_some_and(is_unknown) {
+    if request.leader.as_deref().is_some_and(is_unknown) {
         return Err(refusal!("leader name does not match"));
     }
     Ok(Switchover {
         failover,
-        from: order.leader.as_deref().map(MemberName::from),
+        from: request.leader.as_deref().map(MemberName::from),
         to,
         at,
-        accept_loss: failover && order.accept_data_loss,
+        accept_loss: failover && request.accept_data_loss,
         under_way,
         asked: Revision(0),
     })
@@ -178,7 +178,7 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switc
 /// Checks whether it can begin at once, and chooses the candidate.
 fn begin_now(
     view: &View<'_>,
-    order: &SwitchoverRequest,
+    request: &SwitchoverRequest,
     failover: bool,
     action: &str,
 ) -> Result<SwitchoverUnderWay, Refusal> {
@@ -188,7 +188,7 @@ fn begin_now(
     };
     let (holder, epoch) = view.state.primacy.last().ok_or_else(|| none_good(false))?;
     if !failover {
-        let leads = order.leader.as_deref() == Some(holder.as_str());
+        let leads = request.leader.as_deref() == Some(holder.as_str());
         if !leads || view.holding().is_none() {
             // A primary that is being restarted is back in a moment.
             return Err(not_possible("leader name does not match".to_owned(), leads));
@@ -199,7 +199,7 @@ fn begin_now(
         let copy = view.state.member(name).and_then(|member| member.info.incarnation);
         view.state.sync.acknowledges(name, copy) || sites::is_local_standby(view.state, view.settings, name)
     };
-    let to = order.candidate.as_deref().map(MemberName::from);
+    let to = request.candidate.as_deref().map(MemberName::from);
     match &to {
         Some(to) => {
             if !failover && synchronous && !counts(to) {
@@ -244,7 +244,7 @@ fn begin_now(
                 tracing::info!("{action} to {to}: {why}");
                 return Err(none_good(is_nearly_ready));
             }
-            if let Some(why) = data_loss_risk(view, to).filter(|_| !order.accept_data_loss) {
+            if let Some(why) = data_loss_risk(view, to).filter(|_| !request.accept_data_loss) {
                 let is_temporary = view.holding().is_some() && is_nearly_ready;
                 return Err(Refusal {
                     status: if is_temporary { ResultCode::NotCaughtUp } else { ResultCode::DataLoss },

@@ -4,21 +4,21 @@ use super::switchover::title;
 use crate::cluster::{MemberName, Primacy, RequestResult, ResultCode, Revision, State, SwitchoverRequest};
 
 /// The switchover is no longer recorded, and a primary is confirmed.
-pub fn is_over(state: &State, asked: Revision) -> bool {
+pub fn is_over(state: &State, requested: Revision) -> bool {
     let left = state
         .switchover
         .as_ref()
-        .is_some_and(|present| present.asked == asked);
+        .is_some_and(|present| present.asked == requested);
     !left && matches!(state.primacy, Primacy::Held { .. }) && state.is_confirmed()
 }
 
 /// Patroni's status code and message.
 pub fn answer(
-    order: &SwitchoverRequest,
+    request: &SwitchoverRequest,
     before: Option<&MemberName>,
     settled: Option<&State>,
 ) -> RequestResult {
-    let (verb, word) = if order.failover && order.leader.is_none() {
+    let (verb, word) = if request.failover && request.leader.is_none() {
         ("failed", "failover")
     } else {
         ("switched", "switchover")
@@ -27,7 +27,7 @@ pub fn answer(
         return RequestResult::text(ResultCode::Unknown, format!("{} status unknown", title(word)));
     };
     let now = state.primacy.holder().filter(|now| before != Some(*now));
-    match (now, order.candidate.as_deref()) {
+    match (now, request.candidate.as_deref()) {
         (None, _) => RequestResult::text(ResultCode::Unavailable, format!("{} failed", title(word))),
         (Some(now), Some(wanted)) if wanted != now.as_str() => RequestResult::text(
             ResultCode::Done,
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn patroni_texts() {
         let scenario = Scenario::healthy_cluster(&["b", "a", "c"]);
-        let order = |failover, candidate: Option<&str>| SwitchoverRequest {
+        let request = |failover, candidate: Option<&str>| SwitchoverRequest {
             failover,
             leader: (!failover).then(|| "a".to_owned()),
             candidate: candidate.map(str::to_owned),
@@ -78,7 +78,7 @@ mod tests {
             (true, Some("c"), &b, now, 503, "Failover failed"),
             (false, Some("b"), &a, None, 503, "Switchover status unknown"),
         ] {
-            let done = answer(&order(failover, candidate), Some(before), state);
+            let done = answer(&request(failover, candidate), Some(before), state);
             assert_eq!((done.http_status(), done.text.as_str()), (status, text));
         }
     }

@@ -5,7 +5,7 @@ use crate::decide::script::Scenario;
 
 const FUTURE: &str = "2099-01-01T00:00+00";
 
-fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) -> SwitchoverRequest {
+fn request(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) -> SwitchoverRequest {
     let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     SwitchoverRequest {
         failover,
@@ -16,15 +16,15 @@ fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) ->
     }
 }
 
-fn answer(scenario: &Scenario, order: &SwitchoverRequest) -> String {
-    let decision = ask(&scenario.view(), order, crate::cluster::Moment(0));
+fn answer(scenario: &Scenario, request: &SwitchoverRequest) -> String {
+    let decision = ask(&scenario.view(), request, crate::cluster::Moment(0));
     match decision.unwrap_or_else(|refusal| Decision::Answer(refusal.into())) {
         Decision::Answer(done) if done.status.is_temporary() => {
             format!("{} {}, in a moment perhaps", done.http_status(), done.text)
         }
         Decision::Answer(done) => format!("{} {}", done.http_status(), done.text),
         Decision::Propose(act, _, reason, done) => match *act {
-            Act::RequestSwitchover(asked) => match asked.under_way {
+            Act::RequestSwitchover(switchover) => match switchover.under_way {
                 Some(begun) => format!("{} to {}: {reason}", done.http_status(), begun.to),
                 None => format!("{} {}: {reason}", done.http_status(), done.text),
             },
@@ -42,11 +42,11 @@ fn scenario_with(lines: &[&str]) -> Scenario {
 }
 
 fn switchover(scenario: &Scenario, leader: &str, candidate: &str, at: &str) -> String {
-    answer(scenario, &order(false, leader, candidate, at, false))
+    answer(scenario, &request(false, leader, candidate, at, false))
 }
 
 fn failover(scenario: &Scenario, candidate: &str, loss: bool) -> String {
-    answer(scenario, &order(true, "", candidate, "", loss))
+    answer(scenario, &request(true, "", candidate, "", loss))
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn a_failover_needs_a_candidate_and_confirmation_of_possible_data_loss() {
         failover(&scenario, "", false),
         "400 Failover could be performed only to a specific candidate"
     );
-    let scheduled = order(true, "", "b", FUTURE, false);
+    let scheduled = request(true, "", "b", FUTURE, false);
     assert_eq!(answer(&scenario, &scheduled), "400 Failover can't be scheduled");
-    let from_leader = order(true, "a", "c", "", false);
+    let from_leader = request(true, "a", "c", "", false);
     assert_eq!(
         answer(&scenario, &from_leader),
         "202 to c: an operator requested a switchover from a to c"
@@ -188,18 +188,18 @@ fn only_one_switchover_can_be_pending_at_a_time() {
     let mut scenario = scenario_with(&[]);
     let Ok(Decision::Propose(act, ..)) = ask(
         &scenario.view(),
-        &order(false, "a", "b", "", false),
+        &request(false, "a", "b", "", false),
         crate::cluster::Moment(0),
     ) else {
         panic!("it was refused");
     };
-    let Act::RequestSwitchover(asked) = *act else {
+    let Act::RequestSwitchover(requested) = *act else {
         panic!("it asks for something else")
     };
     assert!(
         matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::ResultCode::NotFound)
     );
-    scenario.state.switchover = Some(asked.clone());
+    scenario.state.switchover = Some(requested.clone());
     assert_eq!(
         switchover(&scenario, "a", "c", ""),
         "409 a switchover is already in progress"
@@ -209,7 +209,7 @@ fn only_one_switchover_can_be_pending_at_a_time() {
     );
     scenario.state.switchover = Some(Switchover {
         under_way: None,
-        ..asked
+        ..requested
     });
     assert!(switchover(&scenario, "a", "c", "").starts_with("202 to c"));
     assert!(

@@ -101,12 +101,12 @@ struct Evidence<'a> {
 impl Evidence<'_> {
     /// A member's report, if the member is reachable, knows the current phase, and has probed its server since that began.
     fn report(&self, name: &MemberName) -> Result<&Report, Waiting> {
-        let heard = self
+        let received = self
             .view
             .fresh(name)
             .ok_or_else(|| Waiting(format!("{name} is unreachable")))?;
-        match heard.report.revision >= self.procedure.since && heard.sampled_at() >= self.began {
-            true => Ok(&heard.report),
+        match received.report.revision >= self.procedure.since && received.sampled_at() >= self.began {
+            true => Ok(&received.report),
             false => Err(Waiting(format!("{name} has not reported its current state"))),
         }
     }
@@ -224,7 +224,7 @@ pub fn cancel(view: &View<'_>, id: Revision) -> Result<Proposal, Refusal> {
         .state
         .switchover
         .as_ref()
-        .is_some_and(|asked| asked.asked == id)
+        .is_some_and(|switchover| switchover.asked == id)
     {
         return Err(refusal!(
             "the switchover has begun and cannot be canceled. Hint: if it makes no progress, check the primary's disk and PostgreSQL log"

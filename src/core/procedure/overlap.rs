@@ -87,8 +87,8 @@ pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), 
         .filter(|_| !new.may_overlap(Activity::Switchover))
     {
         None => Ok(()),
-        Some(asked) if asked.under_way.is_some() => {
-            Err(refusal!(Conflict, "a {} is in progress", asked.word()))
+        Some(switchover) if switchover.under_way.is_some() => {
+            Err(refusal!(Conflict, "a {} is in progress", switchover.word()))
         }
         Some(_) => Err(refusal!(
             Conflict,

@@ -111,7 +111,7 @@ impl Procedures {
         let pending = state
             .switchover
             .iter()
-            .filter(|asked| asked.failover || !is_restarting);
+            .filter(|requested| requested.failover || !is_restarting);
         let recorded = state
             .procedures
             .iter()
@@ -221,11 +221,11 @@ fn token(procedure: &Procedure, facts: &Facts) -> Option<String> {
 }
 
 /// A switchover is listed while it is pending; its outcome is in the history.
-fn switchover(asked: &Switchover) -> ProcedureStatus {
-    let (state, phase, description) = match (&asked.under_way, &asked.at) {
+fn switchover(switchover: &Switchover) -> ProcedureStatus {
+    let (state, phase, description) = match (&switchover.under_way, &switchover.at) {
         (Some(begun), _) => (
             RunState::Running,
-            asked.word(),
+            switchover.word(),
             format!("moving the primary to {}", begun.to),
         ),
         (None, at) => (
@@ -235,11 +235,11 @@ fn switchover(asked: &Switchover) -> ProcedureStatus {
         ),
     };
     ProcedureStatus {
-        id: asked.asked,
-        kind: asked.word().to_owned(),
+        id: switchover.asked,
+        kind: switchover.word().to_owned(),
         state,
         phase: phase.to_owned(),
-        can_undo: asked.under_way.is_none(),
+        can_undo: switchover.under_way.is_none(),
         description,
         ..ProcedureStatus::default()
     }

@@ -40,15 +40,15 @@ impl Fixture {
     }
 
     fn report(&mut self, name: &str, word: Option<&str>) {
-        let (state, heard) = (
+        let (state, received) = (
             &self.cluster.state,
             self.cluster.heard.get_mut(&name.into()).unwrap(),
         );
-        (heard.at, heard.report.revision) = (self.cluster.now, state.revision);
-        heard.report.monitoring.repository = Some(Default::default());
-        heard.report.monitoring.measurements.get_or_insert_default();
-        heard.report.serves = state.primacy.holder() == Some(&name.into());
-        let postgres = heard.report.postgres.as_mut().unwrap();
+        (received.at, received.report.revision) = (self.cluster.now, state.revision);
+        received.report.monitoring.repository = Some(Default::default());
+        received.report.monitoring.measurements.get_or_insert_default();
+        received.report.serves = state.primacy.holder() == Some(&name.into());
+        let postgres = received.report.postgres.as_mut().unwrap();
         postgres.server_version = 150_000;
         let progress = |is_done, error| MemberProgress {
             is_done,
@@ -79,10 +79,10 @@ impl Fixture {
                 postgres.postmaster_start_time = started
                     .map(str::to_owned)
                     .or(postgres.postmaster_start_time.take());
-                return heard.report.procedures.clear();
+                return received.report.procedures.clear();
             }
         };
-        heard.report.procedures = state
+        received.report.procedures = state
             .running()
             .map(|procedure| (procedure.id, progress.clone()))
             .collect();
@@ -91,7 +91,7 @@ impl Fixture {
     fn answer(&mut self, question: &str) -> String {
         let words: Vec<&str> = question.split(' ').collect();
         let (view, state) = (self.cluster.view(), &self.cluster.state);
-        let request = |order| super::upgrade::request(&view, &order);
+        let request = |operator_request| super::upgrade::request(&view, &operator_request);
         let decided = match words[..] {
             ["reports", names, ref word @ ..] => {
                 names

@@ -85,7 +85,7 @@ pub fn job(state: &State, procedure: &Procedure, me: &MemberName, serves: bool) 
         .replaced
         .as_ref()
         .filter(|replaced| replaced.member == *me);
-    let order = || {
+    let copy_spec = || {
         Some(CopyOrder {
             id,
             plan: restore.plan.clone(),
@@ -102,8 +102,8 @@ pub fn job(state: &State, procedure: &Procedure, me: &MemberName, serves: bool) 
         ),
         CleanUp(_) if restore.member == *me || kept.is_some() => Job::CleanUp,
         _ if restore.member != *me => return None,
-        Prepare | Ready => Job::Copy(order()?),
-        Seal => Job::Seal(order()?, keep),
+        Prepare | Ready => Job::Copy(copy_spec()?),
+        Seal => Job::Seal(copy_spec()?, keep),
         Cutover(_) | Exchange | Serving | CleanUp(_) => return None,
     })
 }

@@ -48,11 +48,11 @@ pub(super) fn describe(backup: &Backup) -> String {
 ///
 /// # Errors
 /// The same kind of procedure is running, or there is no primary with a repository.
-pub fn request(view: &View<'_>, order: &BackupRequest) -> Result<Proposal, Refusal> {
-    match order {
+pub fn request(view: &View<'_>, request: &BackupRequest) -> Result<Proposal, Refusal> {
+    match request {
         BackupRequest::Backup { is_full } => start(view, *is_full),
         BackupRequest::Restore(plan, member) => super::restore::start(view, plan, member.as_ref()),
-        _ => super::restore::request(view, order),
+        _ => super::restore::request(view, request),
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn primary<'a>(view: &'a View<'_>) -> Result<&'a Report, Refusal> {
     }
     let primary = view
         .holding()
-        .map(|heard| &heard.report)
+        .map(|received| &received.report)
         .filter(|report| report.serves);
     let primary =
         primary.ok_or_else(|| refusal!(NotYet, "the cluster has no primary that accepts writes"))?;

@@ -21,18 +21,18 @@ pub const FIND_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3_6
 /// Maximum number of findings that are kept; the oldest are dropped.
 pub const MOST: usize = 200;
 /// Maximum number of transactions that are tracked. One that a crash has ended has no record of its end.
-const MOST_OPEN: usize = 100_000;
+const MAX_OPEN: usize = 100_000;
 /// Maximum number of tables that a finding names.
-const MOST_TABLES: usize = 5;
+const MAX_TABLES: usize = 5;
 /// Maximum number of locks, and of new files, that are kept for one transaction.
-const MOST_LOCKS: usize = 50;
+const MAX_LOCKS: usize = 50;
 /// The initial file numbers of `pg_class` and `pg_database`, and the first number of a user's relation.
 const PG_CLASS: u32 = 1259;
 const PG_DATABASE: u32 = 1262;
 const FIRST_USER_FILE: u32 = 16384;
 
 /// Maximum number of names that are read from the WAL.
-const MOST_NAMES: usize = 200_000;
+const MAX_NAMES: usize = 200_000;
 
 /// A file of a relation: the OID of its database, and its file number. The number 0 stands for the database itself.
 pub type RelationFile = (u32, u32);
@@ -176,8 +176,7 @@ impl Search {
             let row = at
                 .checked_sub(shared)
                 .and_then(|start| segment.get(start..at + 3));
-            if let Some((numbers, name)) = row.and_then(class_row).filter(|_| self.logged.len() < MOST_NAMES)
-            {
+            if let Some((numbers, name)) = row.and_then(class_row).filter(|_| self.logged.len() < MAX_NAMES) {
                 self.logged.extend(numbers.map(|number| (number, name.clone())));
             }
         }
@@ -212,13 +211,13 @@ impl Search {
                     && let (Ok(owner), Ok(database), Ok(oid)) = (owner.parse(), database.parse(), oid.parse())
                 {
                     let locked = &mut self.open.entry(owner).or_default().locked;
-                    locked.extend((locked.len() < MOST_LOCKS).then_some((database, oid)));
+                    locked.extend((locked.len() < MAX_LOCKS).then_some((database, oid)));
                 }
             }
             ("Storage", "CREATE") => {
                 let created = description.split([' ', '_']).nth(1).and_then(file);
                 let known = &mut self.open.entry(xid).or_default().created;
-                known.extend(created.filter(|_| known.len() < MOST_LOCKS));
+                known.extend(created.filter(|_| known.len() < MAX_LOCKS));
             }
             ("Database", "DROP") => {
                 self.open.entry(xid).or_default().database =
@@ -239,7 +238,7 @@ impl Search {
             }
             _ => {}
         }
-        if self.open.len() > MOST_OPEN {
+        if self.open.len() > MAX_OPEN {
             self.open.pop_first();
         }
     }
@@ -342,7 +341,7 @@ impl Search {
         }
         names.sort();
         names.dedup();
-        let more = names.split_off(names.len().min(MOST_TABLES)).len();
+        let more = names.split_off(names.len().min(MAX_TABLES)).len();
         names.extend((more > 0).then(|| format!("and {more} more")));
         Some(names.join(", "))
     }

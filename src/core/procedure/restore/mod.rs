@@ -210,7 +210,7 @@ fn choose_member(
 fn check_member(view: &View<'_>, mode: RestoreMode, name: &MemberName) -> Result<(), Refusal> {
     let report = view
         .fresh(name)
-        .map(|heard| &heard.report)
+        .map(|received| &received.report)
         .filter(|report| report.postgres.is_some());
     let report = report.ok_or_else(|| refusal!("{name} is not a reachable member with data"))?;
     require_repository(report)?;
@@ -228,13 +228,13 @@ fn check_member(view: &View<'_>, mode: RestoreMode, name: &MemberName) -> Result
 /// Whether a member is the primary or streams from it, so that its data is not about to be rewound.
 fn is_following(view: &View<'_>, name: &MemberName) -> bool {
     view.fresh(name)
-        .is_some_and(|heard| heard.report.serves || streams(&heard.report, view.state.epoch))
+        .is_some_and(|received| received.report.serves || streams(&received.report, view.state.epoch))
 }
 
 /// Decides on a request that continues a restore.
-pub(super) fn request(view: &View<'_>, order: &BackupRequest) -> Result<Proposal, Refusal> {
+pub(super) fn request(view: &View<'_>, request: &BackupRequest) -> Result<Proposal, Refusal> {
     let state = view.state;
-    let mut found = state.restores().filter(|(procedure, restore)| match order {
+    let mut found = state.restores().filter(|(procedure, restore)| match request {
         BackupRequest::Finish(id) => {
             restore.plan.mode != RestoreMode::Test && id.is_none_or(|id| id == procedure.id)
         }
@@ -249,7 +249,7 @@ pub(super) fn request(view: &View<'_>, order: &BackupRequest) -> Result<Proposal
             "both a side copy and a restore of the cluster are in progress. Hint: find the procedure ID with `matriarch restore status`, and run `matriarch restore finish ID`"
         ));
     }
-    let step = match (order, &restore.phase) {
+    let step = match (request, &restore.phase) {
         (BackupRequest::Cutover(timeline), Ready) => cutover(procedure, restore, *timeline, view)?,
         (BackupRequest::Rollback, Serving) => rollback(restore, view)?,
         (BackupRequest::Finish(_), Archive | Prepare | Ready | Serving) => finish(restore, view)?,
@@ -444,9 +444,9 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
 
 fn is_lost(name: &MemberName, view: &View<'_>) -> bool {
     let last = view
-        .heard
+        .reports
         .get(name)
-        .map_or(view.lead_since, |heard| heard.at.max(view.lead_since));
+        .map_or(view.lead_since, |received| received.at.max(view.lead_since));
     view.now.since(last) >= PATIENCE_S * 1_000
 }
 
@@ -493,8 +493,11 @@ fn prepare(mut restore: Restore, view: &View<'_>) -> Step {
 /// The point of no return. No standby has the restored data, so its member is the whole quorum.
 fn complete(restore: &Restore, end: WalEnd, view: &View<'_>) -> Result<Step, Refusal> {
     let (state, settings, member) = (view.state, view.settings, &restore.member);
-    if let Some(asked) = &state.switchover {
-        return Err(refusal!("a {} was requested during the cutover", asked.word()));
+    if let Some(switchover) = &state.switchover {
+        return Err(refusal!(
+            "a {} was requested during the cutover",
+            switchover.word()
+        ));
     }
     check_member(view, restore.plan.mode, member)?;
     let fork = restore
@@ -596,7 +599,7 @@ fn fail(restore: &Restore, why: &Failure, state: &State) -> Step {
         RestoreMode::Test => format!("the backup was not tested: {why}"),
         _ => format!(
             "the cluster keeps its data, because no copy was made: {why}{}",
-            lent_note(restore)
+            in_place_note(restore)
         ),
     };
     let mut record = state.backups.clone();
@@ -611,7 +614,7 @@ fn fail(restore: &Restore, why: &Failure, state: &State) -> Step {
 }
 
 /// What an operator must know when a restore in place ends before its cutover.
-fn lent_note(restore: &Restore) -> String {
+fn in_place_note(restore: &Restore) -> String {
     match restore.plan.mode == RestoreMode::InPlace && restore.attempt.is_some() {
         true => format!(
             "\nIf {} was overwritten, it is cloned again, and cannot take over until then.",
@@ -671,7 +674,7 @@ pub(super) fn cancel(restore: &Restore) -> Result<Step, Refusal> {
             restore,
             CleanUp(Canceled(format!(
                 "the restore was canceled, and its copy was removed; the cluster keeps its data{}",
-                lent_note(restore)
+                in_place_note(restore)
             ))),
         ),
     })

@@ -89,7 +89,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     {
         let report = view
             .fresh(name)
-            .map(|heard| &heard.report)
+            .map(|received| &received.report)
             .filter(|report| is_healthy(view, report));
         let Some(postgres) = report.and_then(|report| report.postgres.as_ref()) else {
             return Err(refusal!(
@@ -111,7 +111,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     check_votes(view, &remaining)?;
     let lowered = view
         .holding()
-        .and_then(|heard| heard.report.postgres.as_ref()?.lowered_limit());
+        .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
     if let Some(limit) = lowered.filter(|_| standbys(state).next().is_some()) {
         return Err(refusal!(
             "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch restart {primary}`"
@@ -264,7 +264,7 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
 fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
     let works = |name: &&MemberName| {
         view.fresh(name)
-            .is_some_and(|heard| is_healthy(view, &heard.report))
+            .is_some_and(|received| is_healthy(view, &received.report))
     };
     match standbys(view.state).partition::<Vec<_>, _>(works) {
         (working, broken) if working.len() < 2 && !broken.is_empty() => Err(refusal!(
@@ -279,7 +279,7 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
 
 fn is_outdated(view: &View<'_>, name: &MemberName) -> Result<bool, Waiting> {
     view.fresh(name)
-        .and_then(|heard| heard.report.monitoring.is_outdated())
+        .and_then(|received| received.report.monitoring.is_outdated())
         .ok_or_else(|| Waiting(format!("{name} has not reported which Matriarch binary it runs")))
 }
 

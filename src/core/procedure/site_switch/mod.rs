@@ -100,7 +100,7 @@ pub fn promote(view: &View<'_>, permit: Permit, config: String) -> Result<Propos
         interrupted.map(|procedure| procedure.id),
     )?;
     token::require_standby(state)?;
-    let leader = state.primacy.holder().and_then(|holder| view.heard.get(holder));
+    let leader = state.primacy.holder().and_then(|holder| view.reports.get(holder));
     let upstream = leader.and_then(|leader| leader.report.upstream());
     let mut reserved = upstream.map_or(state.reserved, |upstream| {
         upstream.end.timeline.max(state.reserved)

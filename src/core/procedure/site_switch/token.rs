@@ -41,7 +41,7 @@ pub fn issue(view: &View<'_>, to: ClusterId) -> Result<SiteToken, Refusal> {
     let found = || {
         let leader = view
             .holding()
-            .filter(|heard| view.leads(&heard.report, state.epoch))?;
+            .filter(|received| view.leads(&received.report, state.epoch))?;
         let postgres = leader.report.postgres.as_ref()?;
         let end = WalEnd {
             timeline: postgres.timeline?,

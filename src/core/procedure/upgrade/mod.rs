@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 /// The distance between the first timelines of two versions.
 const TIMELINES: u32 = 1_000;
 /// How long the cleanup waits for a member that is unreachable or reports a permanent error, seconds.
-const HOPELESS_S: u64 = 20;
+const CLEANUP_WAIT_S: u64 = 20;
 
 pub(super) fn phase(upgrade: &Upgrade) -> Phase {
     let is_old = !upgrade.is_cut_over();
@@ -77,9 +77,9 @@ pub(super) fn describe(upgrade: &Upgrade) -> String {
 ///
 /// # Errors
 /// The phase or the state of the cluster does not allow it.
-pub fn request(view: &View<'_>, order: &UpgradeRequest) -> Result<Proposal, Refusal> {
+pub fn request(view: &View<'_>, request: &UpgradeRequest) -> Result<Proposal, Refusal> {
     let state = view.state;
-    if let UpgradeRequest::Start { to, port, in_place } = order {
+    if let UpgradeRequest::Start { to, port, in_place } = request {
         return start(view, *to, *port, *in_place);
     }
     let (procedure, upgrade) = running(state).ok_or_else(|| refusal!("no upgrade is in progress"))?;
@@ -89,7 +89,7 @@ pub fn request(view: &View<'_>, order: &UpgradeRequest) -> Result<Proposal, Refu
         false => matches!(upgrade.phase, Prepare | Ready | Exchange),
     };
     let mut next = upgrade.clone();
-    let step = match order {
+    let step = match request {
         UpgradeRequest::Cutover { rollback } => cutover(procedure, upgrade, *rollback, view)?,
         UpgradeRequest::Finish => finish(upgrade, view)?,
         UpgradeRequest::PrimaryReady(target, generation)
@@ -151,7 +151,7 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
     check_cluster(view.settings)?;
     let primary = view
         .holding()
-        .map(|heard| &heard.report)
+        .map(|received| &received.report)
         .filter(|report| report.serves);
     let Some((primary, postgres)) =
         primary.and_then(|report| Some((&report.info, report.postgres.as_ref()?)))
@@ -188,7 +188,7 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
     }
     let is_streaming = |name: &&MemberName| {
         view.fresh(name)
-            .is_some_and(|heard| streams(&heard.report, state.epoch))
+            .is_some_and(|received| streams(&received.report, state.epoch))
     };
     let streaming = standbys(state).filter(is_streaming).count();
     if streaming < needed as usize {
@@ -256,7 +256,8 @@ pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step
             if pending.is_empty() {
                 return Ok(Step::End(outcome.clone()));
             }
-            if evidence.elapsed_s() < HOPELESS_S || pending.iter().any(|(_, obstacle)| obstacle.is_none()) {
+            if evidence.elapsed_s() < CLEANUP_WAIT_S || pending.iter().any(|(_, obstacle)| obstacle.is_none())
+            {
                 return Err(Waiting(format!(
                     "cleanup is pending on {}",
                     super::list(pending.iter().map(|(name, _)| *name))
@@ -352,9 +353,10 @@ fn cutover(
             .get(&procedure.id)
             .is_some_and(|progress| progress.is_done)
     };
-    if let Some(name) =
-        data_members(state).find(|name| view.fresh(name).is_some_and(|heard| !replicates(&heard.report)))
-    {
+    if let Some(name) = data_members(state).find(|name| {
+        view.fresh(name)
+            .is_some_and(|received| !replicates(&received.report))
+    }) {
         return Err(refusal!(
             NotYet,
             "the target instance of {name} is not replicating. Hint: see `matriarch upgrade status`"
@@ -377,8 +379,11 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
         .primary
         .as_ref()
         .ok_or_else(|| refusal!("the primary has no target instance"))?;
-    if let Some(asked) = &state.switchover {
-        return Err(refusal!("a {} was requested during the cutover", asked.word()));
+    if let Some(switchover) = &state.switchover {
+        return Err(refusal!(
+            "a {} was requested during the cutover",
+            switchover.word()
+        ));
     }
     let (members, count) = (upgrade.standbys.clone(), standbys_needed(state, view.settings));
     let confirmed = members.len().min(confirmed as usize);
@@ -469,8 +474,8 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
 /// From the cleanup on no node exchanges its directories, so none may have the current data only in its target instance.
 fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     let state = view.state;
-    let has_data = |heard: &crate::decide::view::ReceivedReport| {
-        heard.report.serves || state.primacy.is_standby() && view.leads(&heard.report, state.epoch)
+    let has_data = |received: &crate::decide::view::ReceivedReport| {
+        received.report.serves || state.primacy.is_standby() && view.leads(&received.report, state.epoch)
     };
     if !state.superseded.is_empty() && !view.holding().is_some_and(has_data) {
         return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));

@@ -20,20 +20,20 @@ fn three_hundred_simulations_violate_no_invariant() {
     let mut commits = 0;
     let mut gates = 0;
     let (mut switchovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
-    let (mut scheduled, mut taken_out) = (0, 0);
+    let (mut scheduled, mut removals) = (0, 0);
     for seed in 1..=SEEDS {
         let simulation = simulator::run(seed, Mutation::No, false);
         assert_eq!(
             simulation.broken, None,
             "seed {seed} ({}); `simulator --seed {seed}` replays it",
-            simulation.told
+            simulation.description
         );
         commits += simulation.acknowledged;
         gates += simulation.gates;
         switchovers += simulation.switchovers;
         handed_over += simulation.handed_over;
         scheduled += simulation.scheduled;
-        taken_out += simulation.taken_out;
+        removals += simulation.removals;
         pauses += u64::from(simulation.paused);
         given_up += u64::from(simulation.given_up);
     }
@@ -51,7 +51,7 @@ fn three_hundred_simulations_violate_no_invariant() {
     assert!(pauses > SEEDS / 10, "{pauses} runs had a pause");
     assert!(given_up > 0, "no operator has given a primary up");
     assert!(scheduled > SEEDS / 100, "{scheduled} scheduled switchovers began");
-    assert!(taken_out >= SEEDS / 100, "{taken_out} members had left");
+    assert!(removals >= SEEDS / 100, "{removals} members had left");
 }
 
 fn the_same_seed_gives_the_same_simulation() {
@@ -75,7 +75,11 @@ fn impaired_primaries_are_replaced_and_sound_ones_are_not() {
     for scenario in [Scenario::Impaired, Scenario::ImpairedMix] {
         for seed in 1..=SEEDS / 3 {
             let simulation = simulator::run_scenario(seed, scenario, false);
-            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+            assert_eq!(
+                simulation.broken, None,
+                "seed {seed} ({})",
+                simulation.description
+            );
         }
     }
 }
@@ -85,7 +89,11 @@ fn major_upgrades_violate_no_invariant() {
         let mut upgrades = 0;
         for seed in 1..=SEEDS / 3 {
             let simulation = simulator::run_scenario(seed, scenario, false);
-            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+            assert_eq!(
+                simulation.broken, None,
+                "seed {seed} ({})",
+                simulation.description
+            );
             upgrades += simulation.upgrades;
         }
         assert!(
@@ -99,7 +107,11 @@ fn the_loss_of_a_site_violates_no_invariant() {
     for scenario in [Scenario::DomainLost, Scenario::DomainMix] {
         for seed in 1..=SEEDS / 15 {
             let simulation = simulator::run_scenario(seed, scenario, false);
-            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+            assert_eq!(
+                simulation.broken, None,
+                "seed {seed} ({})",
+                simulation.description
+            );
         }
     }
 }
@@ -110,7 +122,7 @@ fn phases(seed: u64, case: Case) -> Vec<String> {
     assert_eq!(
         simulation.broken, None,
         "seed {seed} ({}): {:?}",
-        simulation.told, simulation.phases
+        simulation.description, simulation.phases
     );
     simulation.phases
 }

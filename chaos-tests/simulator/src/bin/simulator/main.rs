@@ -111,12 +111,12 @@ fn tried(mutation: Mutation, first: u64, runs: u64) {
     }
 }
 
-fn runs(tell: impl Fn(u64) -> Simulation, first: u64, runs: u64) -> bool {
+fn runs(simulate: impl Fn(u64) -> Simulation, first: u64, runs: u64) -> bool {
     let begun = Instant::now();
     let (mut simulated, mut acknowledged, mut events, mut gates, mut broken) = (0, 0, 0, 0, 0);
     let mut upgrades = 0;
     for seed in first..first + runs {
-        let simulation = tell(seed);
+        let simulation = simulate(seed);
         upgrades += simulation.upgrades;
         simulated += simulation.simulated_us;
         acknowledged += simulation.acknowledged;
@@ -124,7 +124,7 @@ fn runs(tell: impl Fn(u64) -> Simulation, first: u64, runs: u64) -> bool {
         gates += simulation.gates;
         if let Some(what) = simulation.broken {
             broken += 1;
-            println!("seed {seed}: {what}\n  {}", simulation.told);
+            println!("seed {seed}: {what}\n  {}", simulation.description);
         }
     }
     let took = begun.elapsed().as_secs_f64();
