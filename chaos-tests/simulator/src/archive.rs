@@ -121,7 +121,8 @@ fn contents(pg: &Pg, file: &WalFile) -> u64 {
 
 /// One round of node `n`: its archiver, then its daemon.
 pub fn round(world: &mut World, n: usize, run: u64) {
-    let (now, node) = (world.now, &world.nodes[n]);
+    let now = world.now;
+    let node = &world.nodes[n];
     let Some(local) = world.archive.nodes.get_mut(n).filter(|local| local.run.1 <= now) else {
         return;
     };
@@ -133,7 +134,8 @@ pub fn round(world: &mut World, n: usize, run: u64) {
     }
     let position = node.pg.lsn(node.pg.flushed);
     if std::mem::replace(&mut local.copy, node.ledger.incarnation) != node.ledger.incarnation {
-        (local.cloned_at, local.retained) = (floor(position.0), floor(position.0));
+        local.cloned_at = floor(position.0);
+        local.retained = floor(position.0);
         local.queue.clear();
     }
     if world.archive.drill_at.take_if(|at| *at <= now).is_some() {
@@ -148,11 +150,14 @@ pub fn round(world: &mut World, n: usize, run: u64) {
 }
 
 fn run_archiver(world: &mut World, n: usize) {
-    let (pg, archive) = (&world.nodes[n].pg, &mut world.archive);
-    let (local, timeline) = (&mut archive.nodes[n], pg.timeline());
+    let pg = &world.nodes[n].pg;
+    let archive = &mut world.archive;
+    let local = &mut archive.nodes[n];
+    let timeline = pg.timeline();
     if local.writing.0 != timeline {
         let fork = pg.fork(timeline).map_or(FIRST, |fork| fork.switch.0);
-        (local.writing, local.is_held) = ((timeline, floor(fork)), true);
+        local.writing = (timeline, floor(fork));
+        local.is_held = true;
         let history = WalFile::History(timeline);
         local.queue.insert(history.clone(), contents(pg, &history));
     }
@@ -178,8 +183,10 @@ fn run_archiver(world: &mut World, n: usize) {
 
 /// The daemon's round, as in `src/node/archive.rs`.
 fn keep(world: &mut World, n: usize, position: Lsn) {
-    let (node, now) = (&world.nodes[n], world.moment(n));
-    let (local, state) = (&mut world.archive.nodes[n], node.state.clone());
+    let node = &world.nodes[n];
+    let now = world.moment(n);
+    let local = &mut world.archive.nodes[n];
+    let state = node.state.clone();
     let server = Server {
         timeline: node.pg.timeline(),
         ancestors: ancestors(&node.pg),
@@ -232,7 +239,8 @@ impl Access<'_> {
         let WalFile::Segment(_, Lsn(at)) = file else {
             return true;
         };
-        let (world, n) = (&*self.world, self.n);
+        let world = &*self.world;
+        let n = self.n;
         world.nodes.iter().zip(&world.archive.nodes).any(|(node, local)| {
             let streams = node.pg.receiver.is_some() && node.pg.timeline() == world.nodes[n].pg.timeline();
             (node.me == n || streams) && local.retained <= *at && node.pg.end().lsn.0 >= at + SEGMENT
@@ -256,10 +264,8 @@ impl Store for Access<'_> {
     }
 
     fn enqueue(&mut self, file: &WalFile) -> impl Future<Output = Result<bool, Infallible>> + Send {
-        let (contents, is_available) = (
-            contents(&self.world.nodes[self.n].pg, file),
-            self.is_available(file),
-        );
+        let contents = contents(&self.world.nodes[self.n].pg, file);
+        let is_available = self.is_available(file);
         let is_left_out = match self.world.mutation {
             Mutation::ArchiveNotInherited => matches!(file, WalFile::Segment(..)),
             Mutation::ArchiveWithoutHistories => matches!(file, WalFile::History(_)),
@@ -291,7 +297,8 @@ fn shortfall(world: &World, target: u64) -> Option<String> {
     let Some(primary) = world.nodes.iter().find(|node| node.gate.is_some()) else {
         return Some("there is no primary".to_owned());
     };
-    let (pg, history) = (&primary.pg, WalFile::History(primary.pg.timeline()));
+    let pg = &primary.pg;
+    let history = WalFile::History(primary.pg.timeline());
     let is_archived = |file: &WalFile| archive.files.get(file) == Some(&contents(pg, file));
     if pg.timeline() > Timeline(1) && (archive.latest() < pg.timeline() || !is_archived(&history)) {
         return Some(format!("it does not find timeline {}", pg.timeline()));
@@ -331,7 +338,8 @@ pub fn check(world: &mut World) {
     let Some(primary) = primary.filter(|_| !world.archive.nodes.is_empty() && !is_upgraded) else {
         return;
     };
-    let (target, end) = (primary.pg.lsn(primary.pg.flushed).0, world.now + BOUND);
+    let target = primary.pg.lsn(primary.pg.flushed).0;
+    let end = world.now + BOUND;
     while let Some(why) = shortfall(world, target) {
         if world.now >= end {
             return world.break_promise(format!("P9: a restore from the archive is incomplete: {why}"));

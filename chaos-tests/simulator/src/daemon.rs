@@ -80,7 +80,8 @@ fn trace_duty(world: &mut World, n: usize) {
 }
 
 fn observe(world: &World, n: usize) -> Observation {
-    let (node, now) = (&world.nodes[n], world.moment(n));
+    let node = &world.nodes[n];
+    let now = world.moment(n);
     let mut state = node.state.clone();
     if world.mutation == Mutation::HandsOn {
         Arc::make_mut(&mut state).pause = Pause::Off;
@@ -160,7 +161,8 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
             *ledger = facts;
             if world.mutation == Mutation::EpochReused {
                 // Without a system identifier the daemon does not give up an epoch that was agreed before its start.
-                (ledger.used, ledger.system_id) = (Epoch(1), None);
+                ledger.used = Epoch(1);
+                ledger.system_id = None;
             }
         }
         Action::Disarm => daemon.lease.stand_down(&mut GuardSlot(guard)),
@@ -233,7 +235,8 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
         world.nodes[n].pg.present = false;
     }
     world.log(|| format!("{n}: begins {}", operation.kind()));
-    let (id, slot) = (world.fresh(), operation.slot());
+    let id = world.fresh();
+    let slot = operation.slot();
     let Some(daemon) = world.daemon(n) else { return };
     let run = daemon.run;
     daemon.jobs.retain(|job| job.operation.slot() != slot);
@@ -268,7 +271,8 @@ pub fn excuse(world: &mut World, n: usize) {
 
 fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews: bool) {
     super::disks::mutate_report(world.mutation, &mut report);
-    let (now, skipped) = (world.moment(n), world.mutation == Mutation::BarrierSkipped);
+    let now = world.moment(n);
+    let skipped = world.mutation == Mutation::BarrierSkipped;
     let node = &mut world.nodes[n];
     let Some(daemon) = &mut node.daemon else { return };
     if renews {
@@ -325,11 +329,13 @@ pub fn probe(world: &mut World, n: usize, tick: bool) {
     let now = world.moment(n);
     let found = answer_to_probe(world, n);
     let node = &world.nodes[n];
-    let (pm, is_up) = (Some(node.pg.pm as i32), node.pg.is_up());
+    let pm = Some(node.pg.pm as i32);
+    let is_up = node.pg.is_up();
     let newest = found.as_ref().and_then(|probe| probe.timeline);
     let fork = newest.and_then(|timeline| node.pg.fork(timeline));
     let Some(daemon) = world.daemon(n) else { return };
-    let (run, before) = (daemon.run, std::mem::take(&mut daemon.probed));
+    let run = daemon.run;
+    let before = std::mem::take(&mut daemon.probed);
     let answers = found.is_some();
     daemon.probed = match found {
         Some(probe) => Probed {
@@ -414,9 +420,10 @@ fn walsenders(world: &World, n: usize) -> Vec<WalSender> {
         let name = &world.nodes[stream.to].name;
         WalSender {
             usename: String::new(),
-            application_name: match stream.plain {
-                true => name.0.clone(),
-                false => format!("{name} (new)"),
+            application_name: if stream.plain {
+                name.0.clone()
+            } else {
+                format!("{name} (new)")
             },
             client_addr: None,
             state: "streaming".to_owned(),
@@ -491,7 +498,8 @@ impl Daemon {
 /// Starts the daemon of a node: it takes over the deadline that an earlier one left with the guard.
 pub fn new_daemon(world: &mut World, n: usize, run: u64) -> Daemon {
     let observation = observe(world, n);
-    let (node, voters) = (&world.nodes[n], world.nodes.len());
+    let node = &world.nodes[n];
+    let voters = world.nodes.len();
     let armed = observation.guard.postmaster.and(observation.guard.armed);
     let running = armed.map(|(epoch, _)| epoch);
     let mut daemon = Daemon::new(run, voters, running, &node.ledger, &observation);

@@ -53,7 +53,8 @@ pub fn inject(world: &mut World, fault: DiskFault) {
             let n = who.node(world);
             let pg = &mut world.nodes[n].pg;
             if pg.proc == Proc::Standby && pg.replayed < pg.flushed {
-                let (valid, is_visible) = (pg.replayed, matches!(fault, DiskFault::Damage(_)));
+                let valid = pg.replayed;
+                let is_visible = matches!(fault, DiskFault::Damage(_));
                 pg.damage = Some(Damage { valid, is_visible });
             }
         }
@@ -61,7 +62,8 @@ pub fn inject(world: &mut World, fault: DiskFault) {
 }
 
 fn restore(world: &mut World, late: Option<FaultTarget>) {
-    let (primary, late) = (FaultTarget::Primary.node(world), late.map(|who| who.node(world)));
+    let primary = FaultTarget::Primary.node(world);
+    let late = late.map(|who| who.node(world));
     let is_primary = |snapshot: &Snapshot| snapshot.0 == primary && world.nodes[primary].gate.is_some();
     let snapshot = world.snapshot.take().filter(is_primary);
     for n in 0..world.nodes.len() {
@@ -80,7 +82,8 @@ fn restore(world: &mut World, late: Option<FaultTarget>) {
         // No reachable copy may show the loss. What the late one has must survive until an operator gives it up.
         world.oracle.excuse_all_but(&pg.log);
     }
-    (world.nodes[n].pg, world.nodes[n].ledger) = (pg, ledger);
+    world.nodes[n].pg = pg;
+    world.nodes[n].ledger = ledger;
 }
 
 /// Once everything is healed, an operator reinitializes a member that is kept as diverged.
@@ -88,7 +91,8 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
     let node = &world.nodes[n];
     let status = node.state.wal_status(&node.name, node.ledger.incarnation);
     if world.healed && matches!(status, Some(WalStatus::Diverged(_))) {
-        let (force, from_leader) = (false, false);
+        let force = false;
+        let from_leader = false;
         operator::request_of_node(
             world,
             FaultTarget::Node(n),
@@ -103,7 +107,8 @@ pub fn mutate_report(mutation: Mutation, report: &mut Report) {
         // `AnyEpochLeased`: otherwise the leader waits for the former primary to start, and the second election never happens.
         (Mutation::PrimaryWalTrusted | Mutation::AnyEpochLeased, Some(postgres), _) => {
             // A primary that was found stopped is not started without the end of its WAL.
-            (postgres.wal_end, postgres.found_stopped) = (None, false);
+            postgres.wal_end = None;
+            postgres.found_stopped = false;
         }
         (Mutation::AbsentStandbyUnmarked, Some(postgres), _) => postgres.found_stopped = false,
         (Mutation::DamageUnreported, _, Some(promise)) => promise.damaged_until = None,

@@ -44,17 +44,19 @@ pub fn lose_site(at: u64, ms: u64, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
             .filter(move |n| (SITES[*n] == site) == there)
             .map(FaultTarget::Node)
     };
-    match rng.chance(50) {
-        true => nodes(true).map(|node| (at, Fault::CrashNode(node, ms))).collect(),
-        false => nodes(true)
+    if rng.chance(50) {
+        nodes(true).map(|node| (at, Fault::CrashNode(node, ms))).collect()
+    } else {
+        nodes(true)
             .flat_map(|node| nodes(false).map(move |other| (at, Fault::Cut(node, other, true, ms))))
-            .collect(),
+            .collect()
     }
 }
 
 /// P13: an acknowledged commit is at another site, unless a weaker quorum is agreed, which strict mode never does.
 pub fn check_commit(world: &mut World, n: usize, id: u64) {
-    let (node, is_remote) = (&world.nodes[n], |other: usize| SITES[other] != SITES[n]);
+    let node = &world.nodes[n];
+    let is_remote = |other: usize| SITES[other] != SITES[n];
     let [quorum] = &node.state.sync.quorums[..] else {
         return;
     };

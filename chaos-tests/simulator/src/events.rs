@@ -225,10 +225,10 @@ fn deliver(world: &mut World, from: usize, to: usize, message: Message) {
         Message::Upgrade(step) => super::operator::upgrade(world, &step),
         Message::Poke => leader::on_report_request(world, to),
         Message::HeardOf(member, asked_at) => {
-            leader::on_reachability_query(world, from, to, (&member, asked_at))
+            leader::on_reachability_query(world, from, to, &member, asked_at)
         }
         Message::Heard(asked_at, age_ms) => {
-            leader::on_reachability_response(world, from, to, (asked_at, age_ms))
+            leader::on_reachability_response(world, from, to, asked_at, age_ms)
         }
         Message::Forward(command) => {
             if let Some((_, _, out)) = world.nodes[to].raft.propose(command, world.now) {

@@ -138,7 +138,8 @@ pub fn inject(world: &mut World, fault: Fault) {
             world.soon(ms, ms + 1, Event::Fault(Fault::Mend(n, n, true)));
         }
         Fault::Cut(from, to, both, ms) => {
-            let (from, to) = (from.node(world), to.node(world));
+            let from = from.node(world);
+            let to = to.node(world);
             world.net.cut(from, to, true);
             if both {
                 world.net.cut(to, from, true);
@@ -234,7 +235,8 @@ fn process_fault(world: &mut World, fault: Fault) {
             server::take_names(world, n, "");
         }
         Fault::HandOver(to) => {
-            let (leader, to) = (FaultTarget::Leader.node(world), to.node(world));
+            let leader = FaultTarget::Leader.node(world);
+            let to = to.node(world);
             let out = world.nodes[leader].raft.hand_over(to);
             if leader != to {
                 world.send_raft(leader, out);
@@ -262,7 +264,8 @@ fn inject_request(world: &mut World, fault: Fault) {
             operator::request_of_node(world, who, NodeRequest::Restart { request });
         }
         Fault::Reinitialize(who) => {
-            let (force, from_leader) = (world.rng.chance(50), world.rng.chance(50));
+            let force = world.rng.chance(50);
+            let from_leader = world.rng.chance(50);
             operator::request_of_node(world, who, NodeRequest::Reinitialize { force, from_leader });
         }
         Fault::Procedure(case) => super::procedure::begin(world, case),

@@ -123,7 +123,8 @@ pub fn single(mode: SyncMode, rng: &mut SeededRng) -> Vec<(u64, Fault)> {
 /// A few impairments at any time, to be combined with other faults.
 pub fn several(rng: &mut SeededRng) -> Vec<(u64, Fault)> {
     let one = |rng: &mut SeededRng| {
-        let (at, who) = (rng.between(3_000, 12_000), super::scenarios::random_target(rng));
+        let at = rng.between(3_000, 12_000);
+        let who = super::scenarios::random_target(rng);
         let impairment = match rng.below(5) {
             0 => Impairment::Logins(who),
             1 => Impairment::Port(who),

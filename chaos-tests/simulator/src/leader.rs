@@ -43,7 +43,8 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     let since = lead_since(world, n, now);
     let now_us = world.now;
     let Some(daemon) = world.daemon(n) else { return };
-    let (run, wait_ms) = (daemon.run, daemon.lead.wait_ms(term.is_some()));
+    let run = daemon.run;
+    let wait_ms = daemon.lead.wait_ms(term.is_some());
     if tick {
         world.after(wait_ms * 1_000, Event::Lead(n, run, true));
     } else {
@@ -202,7 +203,8 @@ pub fn on_reachability_query(
     world: &mut World,
     from: usize,
     n: usize,
-    (member, asked_at): (&MemberName, Moment),
+    member: &MemberName,
+    asked_at: Moment,
 ) {
     let now = world.moment(n);
     if let Some(daemon) = world.daemon(n) {
@@ -215,9 +217,11 @@ pub fn on_reachability_response(
     world: &mut World,
     from: usize,
     n: usize,
-    (asked_at, age_ms): (Moment, Option<u64>),
+    asked_at: Moment,
+    age_ms: Option<u64>,
 ) {
-    let (now, voter) = (world.moment(n), world.nodes[from].raft_id());
+    let now = world.moment(n);
+    let voter = world.nodes[from].raft_id();
     if let Some(daemon) = world.daemon(n) {
         let at = now;
         daemon.lead.heard_of(VoterAnswer {

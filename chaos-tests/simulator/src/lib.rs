@@ -319,7 +319,8 @@ fn initial_state(world: &World, config: &str) -> State {
         });
     }
     if config.contains(site::SETTING) {
-        let (member, epoch) = (MemberName::from("a"), Epoch(2));
+        let member = MemberName::from("a");
+        let epoch = Epoch(2);
         acts.push(Act::LeadStandbyCluster {
             member,
             epoch,

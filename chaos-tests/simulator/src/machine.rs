@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 /// The initial state: `a` was the primary of epoch 1, then all machines were switched off.
 pub fn begin(world: &mut World, state: State, settings: Settings) {
-    let (state, settings) = (Arc::new(state), Arc::new(settings));
+    let state = Arc::new(state);
+    let settings = Arc::new(settings);
     world.oracle.learn(&state);
     for n in 0..world.nodes.len() {
         world.nodes[n].state = state.clone();

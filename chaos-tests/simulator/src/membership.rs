@@ -64,7 +64,8 @@ pub fn check_left(world: &mut World) {
         }
         world.oracle.removals += 1;
         if agreed.member(&node.name).is_some() || node.pg.proc != Proc::Down {
-            let (pg, member) = (node.pg.proc, agreed.member(&node.name).is_some());
+            let pg = node.pg.proc;
+            let member = agreed.member(&node.name).is_some();
             world.break_promise(format!(
                 "P3: {n} was taken out in calm, and is a member: {member}, its server: {pg:?}"
             ));

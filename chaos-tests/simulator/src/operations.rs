@@ -45,7 +45,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             wanted,
             timelines: (_, target),
             ..
-        } => promote(world, n, id, (*epoch, *target), wanted, stage),
+        } => promote(world, n, id, *epoch, *target, wanted, stage),
         Operation::Resume { epoch, timeline } => {
             let fork = timeline.and_then(|timeline| world.nodes[n].pg.fork(timeline));
             daemon::finish(world, n, Slot::Main, OperationResult::Promoted(*epoch, fork));
@@ -141,9 +141,8 @@ fn unblock(world: &mut World, n: usize, readers: bool) {
 
 fn inspect(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
-    let found = match pg.present {
-        false => DataDir::Absent,
-        true => DataDir::Present(Control {
+    let found = if pg.present {
+        DataDir::Present(Control {
             recovery_timeline: Timeline(0),
             system_id: pg.system.0,
             timeline: pg.timeline(),
@@ -156,14 +155,17 @@ fn inspect(world: &mut World, n: usize) {
             wal_log_hints: true,
             checksums: true,
             at_least: BTreeMap::new(),
-        }),
+        })
+    } else {
+        DataDir::Absent
     };
     daemon::finish(world, n, Slot::Main, OperationResult::Inspected(found, None));
 }
 
 fn read_end(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
-    let (end, fork) = (pg.readable_end(), pg.fork(pg.timeline()));
+    let end = pg.readable_end();
+    let fork = pg.fork(pg.timeline());
     // Every other server has to replay all of its WAL.
     let redo = if pg.pm.is_multiple_of(2) { Lsn(0) } else { end.lsn };
     let is_damaged = end < world.nodes[n].pg.end();
@@ -199,7 +201,8 @@ fn promote(
     world: &mut World,
     n: usize,
     id: u64,
-    (epoch, target): (Epoch, Timeline),
+    epoch: Epoch,
+    target: Timeline,
     wanted: &DesiredConfig,
     stage: u8,
 ) {
@@ -258,18 +261,21 @@ pub fn press(world: &mut World, n: usize) {
 
 /// Clients are disconnected, and every streaming standby receives all WAL, including the shutdown record.
 pub fn stop_cleanly(world: &mut World, n: usize, id: u64) {
-    let (record, now) = (world.fresh(), world.now);
+    let record = world.fresh();
+    let now = world.now;
     let pg = &mut world.nodes[n].pg;
     let pm = pg.pm;
     if pg.stopping.is_none() {
         pg.stopping = Some(now);
         pg.waits.clear();
-        let (timeline, epoch) = (pg.timeline().0, pg.epoch.unwrap_or_default());
+        let timeline = pg.timeline().0;
+        let epoch = pg.epoch.unwrap_or_default();
         pg.flushed = pg.write(record, timeline, 104, epoch);
         streams::pump(world, n);
     }
     let pg = &world.nodes[n].pg;
-    let (since, all) = (pg.stopping.unwrap_or(now), pg.log.len());
+    let since = pg.stopping.unwrap_or(now);
+    let all = pg.log.len();
     let mut open = world
         .streams
         .values()
@@ -323,7 +329,8 @@ fn source_serves(world: &World, n: usize, source: usize) -> bool {
 /// Follows the primary with diverged data, without a rewind.
 fn follow_as_it_is(world: &mut World, n: usize, source: usize) {
     let pg = &mut world.nodes[n].pg;
-    (pg.present, pg.upstream) = (true, Some((source, true)));
+    pg.present = true;
+    pg.upstream = Some((source, true));
     server::start_postmaster(world, n, None);
     daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
@@ -355,11 +362,15 @@ fn cloned(world: &mut World, n: usize, source: usize) {
         return;
     }
     let from = &world.nodes[source].pg;
-    let (log, histories) = (from.log[..from.flushed].to_vec(), from.histories.clone());
+    let log = from.log[..from.flushed].to_vec();
+    let histories = from.histories.clone();
     world.nodes[n].pg.system = from.system;
     let pg = &mut world.nodes[n].pg;
-    (pg.flushed, pg.replayed) = (log.len(), log.len());
-    (pg.log, pg.histories, pg.present) = (log, histories, true);
+    pg.flushed = log.len();
+    pg.replayed = log.len();
+    pg.log = log;
+    pg.histories = histories;
+    pg.present = true;
     daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
@@ -373,8 +384,11 @@ fn cloned_from_site(world: &mut World, n: usize) {
         );
     };
     let pg = &mut world.nodes[n].pg;
-    (pg.log, pg.histories, pg.present) = (site.pg.log.clone(), site.pg.histories.clone(), true);
-    (pg.flushed, pg.replayed) = (pg.log.len(), pg.log.len());
+    pg.log = site.pg.log.clone();
+    pg.histories = site.pg.histories.clone();
+    pg.present = true;
+    pg.flushed = pg.log.len();
+    pg.replayed = pg.log.len();
     daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
@@ -399,8 +413,10 @@ fn rewound(world: &mut World, n: usize, source: usize) {
         let log: Vec<_> = own.chain(theirs).copied().collect();
         let histories = from.histories.clone();
         let pg = &mut world.nodes[n].pg;
-        (pg.flushed, pg.replayed) = (log.len(), log.len());
-        (pg.log, pg.histories) = (log, histories);
+        pg.flushed = log.len();
+        pg.replayed = log.len();
+        pg.log = log;
+        pg.histories = histories;
     }
     daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }

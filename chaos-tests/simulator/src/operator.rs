@@ -25,8 +25,10 @@ const AGAIN_MS: u64 = 200;
 
 /// The time of a run, which begins in 1970, as an operator types it.
 fn iso(ms: u64) -> String {
-    let (minutes, seconds) = (ms / 60_000, ms / 1_000 % 60);
-    let (hours, minutes) = (minutes / 60, minutes % 60);
+    let minutes = ms / 60_000;
+    let seconds = ms / 1_000 % 60;
+    let hours = minutes / 60;
+    let minutes = minutes % 60;
     format!(
         "1970-01-01T{hours:02}:{minutes:02}:{seconds:02}.{:03}+00:00",
         ms % 1_000
@@ -86,11 +88,9 @@ pub fn switchover(world: &mut World, to: Option<FaultTarget>, in_ms: Option<u64>
 
 /// Accepts data loss only while the primary's machine is down, and names a candidate whose machine runs.
 pub fn accept_loss(world: &mut World, to: FaultTarget) {
-    let (lost, first, count) = (
-        FaultTarget::Primary.node(world),
-        to.node(world),
-        world.nodes.len(),
-    );
+    let lost = FaultTarget::Primary.node(world);
+    let first = to.node(world);
+    let count = world.nodes.len();
     let mut others = (first..first + count).map(|n| n % count);
     let fit = |n: &usize| *n != lost && world.nodes[*n].up && !world.nodes[*n].witness;
     if !world.nodes[lost].up
@@ -304,7 +304,8 @@ fn check_begun(world: &mut World, n: usize, before: &State) {
         .switchover
         .as_ref()
         .and_then(|switchover| switchover.at.as_ref());
-    let (at_ms, now_ms) = (at.map_or(0, |at| at.ms), world.now / 1_000);
+    let at_ms = at.map_or(0, |at| at.ms);
+    let now_ms = world.now / 1_000;
     if now_ms < at_ms || now_ms > at_ms + LATE_MS {
         world.break_promise(format!(
             "P5: {n} begins at {now_ms} ms what is scheduled for {at_ms} ms"

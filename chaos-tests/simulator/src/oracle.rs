@@ -178,7 +178,8 @@ pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
         *of > epoch && !log.contains(&id) && !excused
     });
     if let Some((of, by, _)) = later {
-        let (of, by) = (*of, *by);
+        let of = *of;
+        let by = *by;
         world.break_promise(format!(
             "P1/P2: {n} acknowledges {id} of epoch {epoch}, which {by}, serving in epoch {of}, does not have"
         ));

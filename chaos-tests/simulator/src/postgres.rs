@@ -257,7 +257,8 @@ impl Pg {
                 return Some(left.min(end));
             }
             let (parent, switch) = target.histories.get(&current)?;
-            (current, end) = (*parent, *switch);
+            current = *parent;
+            end = *switch;
         }
     }
 }

@@ -104,7 +104,8 @@ impl Disturbance {
 
 impl Case {
     pub(super) fn random(rng: &mut SeededRng) -> Self {
-        let (script, all) = (Script::ALL[rng.below(Script::ALL.len())], Disturbance::all());
+        let script = Script::ALL[rng.below(Script::ALL.len())];
+        let all = Disturbance::all();
         Self {
             script,
             at: Some((rng.below(10), all[rng.below(all.len())])),
@@ -195,7 +196,8 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
             rolling_restart::start(view, &[], &Request::default())
         }),
         (Script::SiteSwitch, None) => operator::request(world, |view| {
-            let (config, ttl_ms) = (view.state.config.clone() + SETTING, view.state.ttl_ms);
+            let config = view.state.config.clone() + SETTING;
+            let ttl_ms = view.state.ttl_ms;
             site_switch::demote(
                 view.state,
                 Act::Configure {

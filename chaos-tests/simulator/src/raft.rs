@@ -22,15 +22,21 @@ pub struct Entry {
     pub command: Option<Rc<Command>>,
 }
 
+/// A candidate's request for a vote or a pre-vote.
+#[derive(Clone, Debug)]
+pub struct VoteRequest {
+    pre: bool,
+    /// The leader has requested this election, so its lease does not prevent the vote.
+    forced: bool,
+    term: u64,
+    /// The term and the index of the candidate's last entry.
+    last: (u64, usize),
+}
+
 /// A message between voters.
 #[derive(Clone, Debug)]
 pub enum RaftMessage {
-    RequestVote {
-        pre: bool,
-        forced: bool,
-        term: u64,
-        last: (u64, usize),
-    },
+    RequestVote(VoteRequest),
     VoteResponse {
         pre: bool,
         term: u64,
@@ -231,12 +237,12 @@ impl Raft {
             .map(|peer| {
                 (
                     peer,
-                    RaftMessage::RequestVote {
+                    RaftMessage::RequestVote(VoteRequest {
                         pre,
                         forced,
                         term,
                         last,
-                    },
+                    }),
                 )
             })
             .collect()
@@ -288,12 +294,7 @@ impl Raft {
 
     pub fn receive(&mut self, from: usize, message: RaftMessage, now: u64, rng: &mut SeededRng) -> Out {
         match message {
-            RaftMessage::RequestVote {
-                pre,
-                forced,
-                term,
-                last,
-            } => self.on_vote_request(from, (pre, forced), term, last, now, rng),
+            RaftMessage::RequestVote(request) => self.on_vote_request(from, request, now, rng),
             RaftMessage::VoteResponse { pre, term, granted } => {
                 self.on_vote_response(from, pre, term, granted, now, rng)
             }
@@ -335,15 +336,13 @@ impl Raft {
         }
     }
 
-    fn on_vote_request(
-        &mut self,
-        from: usize,
-        (pre, forced): (bool, bool),
-        term: u64,
-        last: (u64, usize),
-        now: u64,
-        rng: &mut SeededRng,
-    ) -> Out {
+    fn on_vote_request(&mut self, from: usize, request: VoteRequest, now: u64, rng: &mut SeededRng) -> Out {
+        let VoteRequest {
+            pre,
+            forced,
+            term,
+            last,
+        } = request;
         let has_leader = !forced
             && (self.believes_to_lead() && self.lead(now, true).is_some()
                 || self.leader.is_some() && now < self.last_contact + ELECTION_MIN);

@@ -34,7 +34,8 @@ pub fn send_at_once(world: &mut World, n: usize) {
 }
 
 pub fn send(world: &mut World, n: usize, to: usize) {
-    let (now_us, now) = (world.now, world.moment(n));
+    let now_us = world.now;
+    let now = world.moment(n);
     let Some(daemon) = world.daemon(n) else { return };
     let line = &mut daemon.lines[to];
     if line.pending > now_us {
@@ -69,7 +70,8 @@ pub fn receive(world: &mut World, from: usize, n: usize, report: Report, serial:
     }
     let node = &mut world.nodes[n];
     let Some(daemon) = &mut node.daemon else { return };
-    let (sent_at, run) = (report.sent_at, daemon.run);
+    let sent_at = report.sent_at;
+    let run = daemon.run;
     let asks = match report.epoch_claim {
         EpochClaim::Holding { epoch } => Some(epoch),
         _ => None,

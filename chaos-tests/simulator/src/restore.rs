@@ -76,7 +76,8 @@ pub fn work(world: &mut World, n: usize) {
     let Some(run) = world.daemon(n).map(|daemon| daemon.run) else {
         return;
     };
-    let (state, me) = (world.nodes[n].state.clone(), world.nodes[n].name.clone());
+    let state = world.nodes[n].state.clone();
+    let me = world.nodes[n].name.clone();
     let mut before = std::mem::take(&mut world.nodes[n].jobs);
     for procedure in state.running() {
         let Some(job) = job(&state, procedure, &me, world.nodes[n].gate.is_some()) else {
@@ -123,7 +124,9 @@ fn archive(world: &mut World, n: usize) -> Lsn {
 }
 
 fn copy(world: &mut World, n: usize, spec: &CopyOrder) -> Option<RestoredCopy> {
-    let (name, reserved, id) = (spec.id.to_string(), spec.attempt.reserved?, world.fresh());
+    let name = spec.id.to_string();
+    let reserved = spec.attempt.reserved?;
+    let id = world.fresh();
     let node = &mut world.nodes[n];
     if spec.plan.mode == RestoreMode::InPlace && node.pg.present {
         return None;
@@ -156,7 +159,8 @@ fn copy(world: &mut World, n: usize, spec: &CopyOrder) -> Option<RestoredCopy> {
 /// The primary stops, archives its WAL, and has the cluster agree on the cutover.
 pub fn stop(world: &mut World, n: usize, id: u64, epoch: Epoch, stage: u8) {
     const PATIENCE: u8 = 100;
-    let (node, leader) = (&world.nodes[n], FaultTarget::Leader.node(world));
+    let node = &world.nodes[n];
+    let leader = FaultTarget::Leader.node(world);
     let next = match (stage, node.pg.proc) {
         (0 | 1, Proc::Primary) => {
             if stage == 0 {
@@ -214,9 +218,12 @@ pub fn move_data(world: &mut World, n: usize, id: u64, step: DataMove) {
     } else if std::mem::take(&mut node.pg.present) {
         daemon::excuse(world, n);
     } else if let Some(copy) = incoming.and_then(|name| node.copies.remove(&name)) {
-        (node.pg.flushed, node.pg.replayed) = (copy.log.len(), copy.log.len());
-        (node.pg.log, node.pg.histories, node.pg.present, node.pg.damage) =
-            (copy.log, copy.histories, true, None);
+        node.pg.flushed = copy.log.len();
+        node.pg.replayed = copy.log.len();
+        node.pg.log = copy.log;
+        node.pg.histories = copy.histories;
+        node.pg.present = true;
+        node.pg.damage = None;
     } else {
         return daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
     }

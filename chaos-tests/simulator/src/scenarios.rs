@@ -307,7 +307,8 @@ impl Scenario {
             ],
             Self::SitePromoted | Self::SiteBehind => super::site::scenario(t, self == Self::SiteBehind, rng),
             Self::SiteMix => {
-                let (at, behind) = (rng.between(3_000, 14_000), rng.chance(30));
+                let at = rng.between(3_000, 14_000);
+                let behind = rng.chance(30);
                 [super::site::scenario(at, behind, rng), mix(mode, rng)].concat()
             }
             Self::CutAndHung => vec![(t, F::Isolate(Primary, long)), (t, F::PauseDaemon(Primary, long))],

@@ -77,7 +77,8 @@ pub fn begin(world: &mut World) {
 
 /// The other site writes a record, and sends its WAL to the standbys that follow it.
 pub fn tick(world: &mut World) {
-    let (id, bytes) = (world.fresh(), world.rng.between(60, 2_000));
+    let id = world.fresh();
+    let bytes = world.rng.between(60, 2_000);
     let Some(site) = world.site.as_mut().filter(|site| site.is_reachable()) else {
         return;
     };
@@ -109,7 +110,9 @@ fn receive(world: &mut World, n: usize) {
     let switches = pg.timeline() != site.pg.timeline();
     pg.log.extend(new);
     pg.histories.extend(&site.pg.histories);
-    (pg.flushed, pg.torn, pg.received_since_start) = (pg.log.len(), 0, true);
+    pg.flushed = pg.log.len();
+    pg.torn = 0;
+    pg.received_since_start = true;
     if !node.delays.replay {
         pg.replayed = pg.flushed;
     }
@@ -170,9 +173,10 @@ pub fn scenario(at: u64, behind: bool, rng: &mut SeededRng) -> Vec<(u64, Fault)>
     ];
     let mut faults = vec![
         (at, Fault::PromoteCluster(behind || rng.chance(70))),
-        match rng.chance(40) {
-            true => (at, Fault::IsolateOnPromotion),
-            false => (at + rng.between(0, 500), lost[rng.below(2)]),
+        if rng.chance(40) {
+            (at, Fault::IsolateOnPromotion)
+        } else {
+            (at + rng.between(0, 500), lost[rng.below(2)])
         },
     ];
     if behind {

@@ -114,7 +114,8 @@ pub fn wal(world: &mut World, id: u64, upto: usize) {
     let Some(stream) = world.streams.get(&id).cloned() else {
         return;
     };
-    let (from, to) = (stream.from, stream.to);
+    let from = stream.from;
+    let to = stream.to;
     if !stream.receiver_open || world.nodes[to].pg.receiver != Some(id) {
         return;
     }
@@ -198,7 +199,8 @@ pub fn feedback(world: &mut World, id: u64, upto: usize, since: u64) {
     if !stream.sender_open {
         return;
     }
-    let (from, to) = (stream.from, stream.to);
+    let from = stream.from;
+    let to = stream.to;
     if !world.net.passes(to, from) {
         if world.now - since < TIMEOUT {
             world.after(RESEND, Event::Feedback(id, upto, since));

@@ -211,7 +211,8 @@ fn record(world: &mut World, generation: Revision, of: Option<Incarnation>) -> T
 /// Builds the primary's target instance, or refills it on a new timeline.
 fn build(world: &mut World, n: usize, upgrade: &Upgrade) {
     let record = record(world, upgrade.generation, None);
-    let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
+    let fresh = world.fresh();
+    let node = &mut world.nodes[n];
     let pg = match node.target.take().filter(|_| upgrade.is_cut_over()) {
         None => {
             let mut pg = Pg {
@@ -240,7 +241,8 @@ fn announce(world: &mut World, n: usize, upgrade: &Upgrade) {
     let Some(Target { pg, record, .. }) = &world.nodes[n].target else {
         return;
     };
-    let (member, copy) = (world.nodes[n].name.clone(), record.copy);
+    let member = world.nodes[n].name.clone();
+    let copy = record.copy;
     if upgrade.standbys.get(&member) == Some(&copy)
         || upgrade
             .primary
@@ -277,7 +279,8 @@ fn apply_rows(world: &mut World, n: usize) {
     {
         pg.write(record.id, pg.timeline().0, 200, record.epoch);
     }
-    (pg.flushed, pg.replayed) = (pg.log.len(), pg.log.len());
+    pg.flushed = pg.log.len();
+    pg.replayed = pg.log.len();
 }
 
 /// The target instance of `from`, if it is this copy and `n` reaches it.
@@ -357,7 +360,8 @@ fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
 pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChange, stage: u8) {
     const COMPLETE: u8 = 100;
     let node = &world.nodes[n];
-    let (state, upgrade) = (node.state.clone(), &change.upgrade);
+    let state = node.state.clone();
+    let upgrade = &change.upgrade;
     let is_ready = state
         .upgrade()
         .is_some_and(|now| why_not_ready(now, &state).is_none());
@@ -425,7 +429,8 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
 
 /// The two data directories are exchanged; the node learns of it a moment later.
 pub fn exchange(world: &mut World, n: usize, id: u64, generation: Revision, stage: u8) {
-    let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
+    let fresh = world.fresh();
+    let node = &mut world.nodes[n];
     let next = match (stage, &mut node.target) {
         (0, _) => {
             reach(world, n, Step::Exchanging);

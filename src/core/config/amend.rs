@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn only_the_tag_of_an_unmasked_configuration_depends_on_secrets() {
-        let (old, new) = (r#"{"key":"a"}"#, r#"{"key":"b"}"#);
+        let old = r#"{"key":"a"}"#;
+        let new = r#"{"key":"b"}"#;
         assert!(is_meant(&entity_tag(old), old) && !is_meant(&entity_tag(old), new));
         assert!(is_meant(&entity_tag(&redaction::shown_config(old)), new));
     }

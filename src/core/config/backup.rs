@@ -145,9 +145,12 @@ impl BackupConfig {
             word.chars()
                 .all(|c| c.is_ascii_alphanumeric() || "/=._-".contains(c))
         };
-        let quoted = words.map(|word| match is_plain(&word) {
-            true => word,
-            false => format!("'{}'", word.replace('\'', r"'\''").replace('%', "%%")),
+        let quoted = words.map(|word| {
+            if is_plain(&word) {
+                word
+            } else {
+                format!("'{}'", word.replace('\'', r"'\''").replace('%', "%%"))
+            }
         });
         quoted.collect::<Vec<_>>().join(" ")
     }
@@ -157,7 +160,8 @@ impl BackupConfig {
 pub(super) fn read(
     reader: &mut Reader,
     section: &PostgresConfig,
-    (scope, name): (&str, &str),
+    scope: &str,
+    name: &str,
 ) -> Option<BackupConfig> {
     reader.root().has_key("backup").then_some(())?;
     let repository = reader
@@ -285,10 +289,8 @@ fn location(
     secrets: &BTreeMap<&str, Secret>,
 ) -> Vec<(&'static str, String)> {
     let region = reader.text("backup.s3.region").unwrap_or_default();
-    let (endpoint, cafile) = (
-        reader.nonblank("backup.s3.endpoint"),
-        reader.path("backup.s3.cafile"),
-    );
+    let endpoint = reader.nonblank("backup.s3.endpoint");
+    let cafile = reader.path("backup.s3.cafile");
     let Some(place) = repository.strip_prefix("s3://").filter(|place| is_value(place)) else {
         if !(repository.is_empty() || repository.starts_with('/') && is_value(repository)) {
             reader.problem(

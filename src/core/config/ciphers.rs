@@ -66,9 +66,11 @@ impl Suite {
 /// # Errors
 /// The list leaves no usable suite; the message has the supported names.
 pub(crate) fn parse(list: &str) -> Result<CipherList, Invalid> {
-    let (mut chosen, mut banned) = (Vec::new(), Vec::new());
+    let mut chosen = Vec::new();
+    let mut banned = Vec::new();
     let mut without_effect = Vec::new();
-    let (mut wants_1_2, mut wants_1_3) = (false, false);
+    let mut wants_1_2 = false;
+    let mut wants_1_3 = false;
     let words = list.split([':', ',', ' ', ';']).map(str::trim);
     for word in words.filter(|word| !word.is_empty()) {
         // Names joined by `+` select the suites that belong to all of them.

@@ -55,7 +55,8 @@ pub fn without_commands(settings: &mut Settings) {
     let keep = |all: &mut BTreeMap<String, String>| all.retain(|name, _| is_allowed_parameter(name));
     keep(&mut postgresql.parameters);
     keep(&mut postgresql.recovery_conf);
-    (postgresql.pg_hba, postgresql.pg_ident) = (None, None);
+    postgresql.pg_hba = None;
+    postgresql.pg_ident = None;
     postgresql.shared = Shared::default();
     if let Some(standby) = &mut settings.standby_cluster {
         keep(&mut standby.recovery);

@@ -118,7 +118,9 @@ impl LogFormat {
     /// # Errors
     /// The text is not a valid format.
     pub fn parse(text: &str) -> Result<(Self, Vec<String>), Invalid> {
-        let (mut pieces, mut unknown, mut plain) = (Vec::new(), Vec::new(), String::new());
+        let mut pieces = Vec::new();
+        let mut unknown = Vec::new();
+        let mut plain = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('%') {
             plain.push_str(before);

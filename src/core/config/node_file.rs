@@ -47,7 +47,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         restapi: restapi(reader, &own_host),
         postgresql: holds_data.then(|| {
             let mut section = postgresql::read(reader, &name, &own_host, env);
-            section.backup = super::backup::read(reader, &section, (&scope, &name));
+            section.backup = super::backup::read(reader, &section, &scope, &name);
             section
         }),
         bootstrap: bootstrap(reader),

@@ -177,9 +177,10 @@ fn authentication(reader: &mut Reader) -> Authentication {
     let superuser = login(reader, "superuser", "postgres");
     Authentication {
         replication: login(reader, "replication", "replicator"),
-        rewind: match reader.has("postgresql.authentication.rewind") {
-            true => login(reader, "rewind", "rewind"),
-            false => superuser.clone(),
+        rewind: if reader.has("postgresql.authentication.rewind") {
+            login(reader, "rewind", "rewind")
+        } else {
+            superuser.clone()
         },
         superuser,
     }

@@ -33,11 +33,13 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
         let message = format!("{ro} is also used by proxy.rw. Hint: choose another port");
         reader.problem("proxy.ro", message);
     }
-    let (certfile, keyfile) = (reader.path("proxy.certfile"), reader.path("proxy.keyfile"));
+    let certfile = reader.path("proxy.certfile");
+    let keyfile = reader.path("proxy.keyfile");
     if keyfile.is_some() && certfile.is_none() {
         reader.problem("proxy.keyfile", "requires proxy.certfile, which is not set");
     }
-    let (sslmode, sslrootcert) = (reader.choice("proxy.sslmode"), reader.path("proxy.sslrootcert"));
+    let sslmode = reader.choice("proxy.sslmode");
+    let sslrootcert = reader.path("proxy.sslrootcert");
     if sslrootcert.is_none()
         && let Some(mode) = sslmode.filter(|mode| mode.starts_with("verify"))
     {

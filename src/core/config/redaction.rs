@@ -44,13 +44,14 @@ pub fn without_words_of(value: &str, message: &str) -> String {
     let is_separator = |c: char| !c.is_alphanumeric();
     let mask = |piece: &str| {
         let word = piece.trim_end_matches(is_separator);
-        match !word.is_empty()
+        if !word.is_empty()
             && value
                 .split(is_separator)
                 .any(|own| own.eq_ignore_ascii_case(word))
         {
-            true => piece.replacen(word, STARS, 1),
-            false => piece.to_owned(),
+            piece.replacen(word, STARS, 1)
+        } else {
+            piece.to_owned()
         }
     };
     message.split_inclusive(is_separator).map(mask).collect()
@@ -164,7 +165,8 @@ fn stands_for(text: &str, stored: &Json) -> bool {
         Some((start, end)) => word.starts_with(start) && word.ends_with(end),
         None => shown == word,
     };
-    let (shown, words) = (text.split(' '), stored.as_str().unwrap_or_default().split(' '));
+    let shown = text.split(' ');
+    let words = stored.as_str().unwrap_or_default().split(' ');
     !stored.is_null()
         && (text == STARS || shown.clone().count() == words.clone().count() && shown.zip(words).all(fits))
 }
@@ -187,7 +189,8 @@ pub fn difference(before: &str, after: &str) -> String {
 
 /// The paths at which two configurations differ.
 pub(super) fn changed(before: &str, after: &str) -> Vec<String> {
-    let (before, after) = (leaves(before), leaves(after));
+    let before = leaves(before);
+    let after = leaves(after);
     let paths: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let differs = |path: &&String| before.get(*path) != after.get(*path);
     paths.into_iter().filter(differs).cloned().collect()

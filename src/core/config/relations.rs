@@ -173,11 +173,9 @@ fn commands(reader: &mut Reader, config: &Config) {
 }
 
 fn raft_timings(reader: &mut Reader, raft: &RaftConfig) {
-    let (heartbeat, least, most) = (
-        raft.heartbeat_interval_ms,
-        raft.election_min_ms,
-        raft.election_max_ms,
-    );
+    let heartbeat = raft.heartbeat_interval_ms;
+    let least = raft.election_min_ms;
+    let most = raft.election_max_ms;
     if heartbeat == 0 {
         reader.problem(
             "raft.heartbeat_interval",

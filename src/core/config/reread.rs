@@ -23,7 +23,8 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
     // The partners' hosts are admitted or refused at once; only the search for a group needs the restart.
     let partners = new.raft.partner_addrs.clone();
     fixed.restore("raft", &old.raft, &mut new.raft);
-    (new.raft.passwords, new.raft.partner_addrs) = (passwords, partners);
+    new.raft.passwords = passwords;
+    new.raft.partner_addrs = partners;
     let is_raft = |file: &PemFile| file.key.starts_with("raft.");
     new.pem_files.retain(|file| !is_raft(file));
     new.pem_files

@@ -159,7 +159,8 @@ fn check_sites(reader: &mut Reader, settings: &Settings) {
 fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     const FENCE: &str = "bootstrap.dcs.fence_after";
     let is_on = settings.synchronous_mode != SyncMode::Off;
-    let (fence_ms, least_ms) = (settings.fence_after_ms, 2 * settings.report_interval_ms);
+    let fence_ms = settings.fence_after_ms;
+    let least_ms = 2 * settings.report_interval_ms;
     if reader.problems.is_empty() && (is_on || reader.has(FENCE)) && fence_ms != 0 && fence_ms < least_ms {
         let message = format!(
             "{} is too short; it must be at least twice report_interval ({}), or 0 to wait for the lease to expire",

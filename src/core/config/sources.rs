@@ -66,11 +66,10 @@ pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Pr
                 let why = other
                     .err()
                     .map_or("the file is empty".to_owned(), |problem| problem.message);
-                let hint = match file.is_relative() {
-                    true => {
-                        " (a relative path names a systemd credential, which only the systemd service can read)"
-                    }
-                    false => "",
+                let hint = if file.is_relative() {
+                    " (a relative path names a systemd credential, which only the systemd service can read)"
+                } else {
+                    ""
                 };
                 let message = format!("{}: {why}{hint}", file.display());
                 problems.push(node.place.problem(&key, message));

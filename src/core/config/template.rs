@@ -31,17 +31,16 @@ impl NodeTemplate {
     /// # Errors
     /// It is not YAML, or does not identify a node.
     pub fn parse(path: &Path, text: &str) -> Result<Self, Vec<Problem>> {
-        let (root, source) = (
-            sources::parsed(path, text, &BTreeMap::new())?.root,
-            Place::of(path.display()),
-        );
+        let root = sources::parsed(path, text, &BTreeMap::new())?.root;
+        let source = Place::of(path.display());
         let required = |key: &str| {
             root.at(key)
                 .and_then(Node::text)
                 .map(str::to_owned)
                 .ok_or_else(|| vec![source.problem(key, "is missing")])
         };
-        let (scope, name) = (required("scope")?, required("name")?);
+        let scope = required("scope")?;
+        let name = required("name")?;
         let address = units::address(&required("raft.self_addr")?, Some(super::PEER_PORT));
         let (host, _) = address.map_err(|why| vec![source.problem("raft.self_addr", why.to_string())])?;
         Ok(Self {
@@ -91,13 +90,13 @@ impl NodeTemplate {
             let Some((node, old)) = self.root.at(key).and_then(|node| Some((node, node.text()?))) else {
                 continue;
             };
-            let new = match NAME_KEYS.split(' ').any(|other| other == key) {
-                true => old
-                    .strip_suffix(&self.name)
-                    .map_or(old.to_owned(), |prefix| format!("{prefix}{name}")),
-                false => self
+            let new = if NAME_KEYS.split(' ').any(|other| other == key) {
+                old.strip_suffix(&self.name)
+                    .map_or(old.to_owned(), |prefix| format!("{prefix}{name}"))
+            } else {
+                self
                     .with_host(old, host)
-                    .ok_or_else(|| refuse(key, "names a different host than raft.self_addr, so it cannot be adapted for the new node"))?,
+                    .ok_or_else(|| refuse(key, "names a different host than raft.self_addr, so it cannot be adapted for the new node"))?
             };
             let line = node
                 .place
@@ -109,7 +108,8 @@ impl NodeTemplate {
             }
             expected.set(key, node.place.scalar(new, node.is_plain()));
         }
-        let (key, own) = ("raft.partner_addrs", self.values("raft.self_addr").concat());
+        let key = "raft.partner_addrs";
+        let own = self.values("raft.self_addr").concat();
         let first = self.root.at(key).map(|list| list.items().first().unwrap_or(list));
         if let Some(line) = first.and_then(|first| lines.get_mut(first.place.line?.checked_sub(1)?)) {
             *line = match line

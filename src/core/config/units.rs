@@ -71,7 +71,8 @@ fn decimal(number: &str, factor: u64) -> Option<u64> {
         }
     };
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let (whole, fraction) = (digits(whole)?, digits(fraction)?);
+    let whole = digits(whole)?;
+    let fraction = digits(fraction)?;
     let part = fraction.checked_mul(factor)?.checked_add(scale / 2)? / scale;
     whole.checked_mul(factor)?.checked_add(part)
 }

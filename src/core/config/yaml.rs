@@ -128,9 +128,10 @@ impl<'a> Builder<'a> {
             Event::Scalar(text, style, anchor, tag) => {
                 let quoted_by_tag = tag.is_some_and(|tag| tag.is_yaml_core_schema_tag("str"));
                 let plain = style == ScalarStyle::Plain && !quoted_by_tag;
-                let node = match plain && is_null(&text) {
-                    true => place.node(Value::Null),
-                    false => place.scalar(text, plain),
+                let node = if plain && is_null(&text) {
+                    place.node(Value::Null)
+                } else {
+                    place.scalar(text, plain)
                 };
                 (node, anchor)
             }
@@ -250,10 +251,8 @@ fn shared_sections(root: &Node, lines: &[usize]) -> Vec<String> {
     let entries = root.entries();
     let begins = |index: usize| entries.get(index).and_then(|(_, node)| node.place.line);
     let is_shared = |index: usize| {
-        let (first, next) = (
-            begins(index).unwrap_or(0),
-            begins(index + 1).unwrap_or(usize::MAX),
-        );
+        let first = begins(index).unwrap_or(0);
+        let next = begins(index + 1).unwrap_or(usize::MAX);
         lines.iter().any(|line| (first..next).contains(line))
     };
     let names = entries.iter().enumerate().filter(|(index, _)| is_shared(*index));

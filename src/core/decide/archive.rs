@@ -257,7 +257,8 @@ impl ArchiveKeeper {
 
     /// Records that the server is a standby. A standby cluster does not learn what the other cluster has archived.
     pub fn follow(&mut self, in_standby_cluster: bool) {
-        (self.backlog, self.foreign) = (Backlog::default(), None);
+        self.backlog = Backlog::default();
+        self.foreign = None;
         if in_standby_cluster {
             self.known.before_demotion = self.known.before_demotion.max(self.known.complete.take());
         }
@@ -283,7 +284,8 @@ impl ArchiveKeeper {
         if now < self.survey_at || !server.restores {
             return Ok(());
         }
-        let (mut highest, mut pause_ms) = (server.timeline, SURVEY_MS.0);
+        let mut highest = server.timeline;
+        let mut pause_ms = SURVEY_MS.0;
         for _ in 0..SURVEY_TIMELINES {
             match store.look_up(&WalFile::History(highest.next())).await? {
                 Lookup::NotFound => break,
@@ -632,7 +634,8 @@ pub(super) fn highest_timeline(view: &View<'_>) -> Timeline {
 
 /// The rule: a primary whose timeline number another server has used in the archive switches over, which starts a new timeline.
 pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
-    let (state, report) = (view.state, &view.holding()?.report);
+    let state = view.state;
+    let report = &view.holding()?.report;
     let timeline = report
         .archive?
         .collision
@@ -694,7 +697,8 @@ mod tests {
             timeline: Timeline(timeline),
             lsn: Lsn(lsn),
         });
-        let (mut histories, mut segments) = (Vec::new(), Vec::new());
+        let mut histories = Vec::new();
+        let mut segments = Vec::new();
         for file in server.inherited(server.without_knowledge(known)) {
             match file {
                 WalFile::Segment(_, at) => segments.insert(0, at.0),

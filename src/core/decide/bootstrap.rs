@@ -60,7 +60,8 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
             "the database cluster already exists (system identifier {id})"
         ));
     }
-    let (missing, candidates) = (missing(view), candidates(view));
+    let missing = missing(view);
+    let candidates = candidates(view);
     let restores = candidates.iter().any(|one| one.offer.restores);
     let called = |one: &&Candidate<'_>| without.iter().any(|given| one.is_called(view, given));
     if let Some(one) = candidates.iter().filter(|one| one.serves).find(called) {
@@ -203,7 +204,8 @@ fn propose_bootstrap(
     candidates: &[Candidate<'_>],
     chosen: &Candidate<'_>,
 ) -> Option<Verdict> {
-    let (name, offer) = (chosen.name, chosen.offer);
+    let name = chosen.name;
+    let offer = chosen.offer;
     // A running primary's LSN moves while standbys report, so only its timeline is compared.
     let place = |end: Option<WalEnd>| end.map(|end| (end.timeline, (!chosen.serves).then_some(end.lsn)));
     let ahead = candidates

@@ -247,7 +247,8 @@ pub(super) fn check_lag(view: &View<'_>, candidate: &Candidate) -> Result<(), Re
 
 /// Whether a candidate, which is on the cluster's timeline, has the [inherited WAL](crate::cluster::State::inherited_wal).
 pub(super) fn check_inherited(view: &View<'_>, candidate: &Candidate) -> Result<(), Refusal> {
-    let (timeline, lsn) = (view.state.timeline().unwrap_or_default(), candidate.last_lsn);
+    let timeline = view.state.timeline().unwrap_or_default();
+    let lsn = candidate.last_lsn;
     match view.state.inherited_wal {
         Some(required) if required > (WalEnd { timeline, lsn }) => Err(refusal!(
             "its WAL ends at {lsn}, and the next primary must have the WAL up to {}",

@@ -16,7 +16,8 @@ proptest! {
     #[test]
     fn a_nodes_duty_never_exceeds_what_the_cluster_state_and_lease_allow(script in any_script()) {
         let scenario = run_script(&script);
-        let (local, now) = (scenario.local(), scenario.now);
+        let local = scenario.local();
+let now = scenario.now;
         let decided = duty(&scenario.state, &local, now);
         let held = scenario.state.primacy.held();
         let leased = |epoch| {

@@ -295,7 +295,8 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
 /// Whether the member's WAL can be compared with that of the others by its end. A copy outside the quorums proves nothing about
 /// acknowledged commits; it must be a fit standby that runs on the agreed timeline.
 fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
-    let (name, copy) = (&member.info.name, member.info.incarnation);
+    let name = &member.info.name;
+    let copy = member.info.incarnation;
     is_in_a_quorum(view, name, copy)
         || sites::is_local_standby(view.state, view.settings, name)
             && member.fitness == Fitness::Fit
@@ -480,7 +481,8 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
 }
 
 fn can_restart(view: &View<'_>, received: &ReceivedReport) -> bool {
-    let (confirmed, last) = (view.state.is_confirmed(), view.state.primacy.last());
+    let confirmed = view.state.is_confirmed();
+    let last = view.state.primacy.last();
     let ended = matches!(received.report.epoch_claim, EpochClaim::Ended { epoch, .. } if last.is_some_and(|(_, held)| held == epoch));
     // A holder that never began its epoch has promised not to.
     let promised = received.report.promise.map(|promise| promise.epoch);

@@ -39,7 +39,8 @@ mod tests {
                 ..PostgresReport::default()
             }),
             promise: promised.map(|kb| {
-                let (timeline, lsn) = (Timeline(1), at(kb));
+                let timeline = Timeline(1);
+                let lsn = at(kb);
                 Promise::new(Epoch(2), WalEnd { timeline, lsn })
             }),
             ..Report::default()

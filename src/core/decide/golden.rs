@@ -153,7 +153,8 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
             let ages = received.map(|received| (received.report.member(), scenario.now.since(received.at)));
             let mut last_heard = LastHeard::default();
             last_heard.look(&scenario.state, ages, scenario.now, scenario.now);
-            let (me, now) = (&scenario.local.me, scenario.now);
+            let me = &scenario.local.me;
+            let now = scenario.now;
             let slots = slots::slots(
                 me,
                 is_primary,

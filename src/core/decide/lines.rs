@@ -55,7 +55,8 @@ pub fn not_me<'a>(
     if !is_promotion || before == me || before == winner {
         return Vec::new();
     }
-    let (mine, theirs) = (&mine.info.tags, &theirs.info.tags);
+    let mine = &mine.info.tags;
+    let theirs = &theirs.info.tags;
     if !mine.allow_promotion() {
         return vec![NOT_ALLOWED.to_owned()];
     }
@@ -65,8 +66,11 @@ pub fn not_me<'a>(
     };
     let place = |postgres: &PostgresReport| postgres.location.max(last_lsn(postgres));
     let at = |name: &MemberName| postgres(name).and_then(place).unwrap_or(Lsn(0));
-    let (own, best, last) = (at(me), at(winner), at(before));
-    let (priority, other) = (mine.failover_priority, theirs.failover_priority);
+    let own = at(me);
+    let best = at(winner);
+    let last = at(before);
+    let priority = mine.failover_priority;
+    let other = theirs.failover_priority;
     let mut lines = Vec::new();
     if own.behind(last) > settings.maximum_lag_on_failover {
         lines.push("My wal position exceeds maximum replication lag".to_owned());
@@ -143,7 +147,8 @@ mod tests {
 
     #[test]
     fn calm_sentences() {
-        let (me, other) = (name("b"), name("a"));
+        let me = name("b");
+        let other = name("a");
         assert_eq!(
             calm(&me, IdleRole::Primary, false),
             "no action. I am (b), the leader with the lock"

@@ -172,7 +172,8 @@ pub(crate) fn any_script() -> impl Strategy<Value = String> {
             } else {
                 ""
             };
-            let (lines, own) = (lines.join("\n"), own.join("\n"));
+            let lines = lines.join("\n");
+            let own = own.join("\n");
             format!("{beginning}\n{history}\nd: witness\n{lines}\n{own}\n")
         })
 }

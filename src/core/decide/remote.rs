@@ -126,7 +126,8 @@ impl RemoteServer {
         if !self.is_primary || local.timeline == self.end.timeline {
             return None;
         }
-        let (timeline, at) = (local.timeline, &self.endpoint);
+        let timeline = local.timeline;
+        let at = &self.endpoint;
         match self.history.iter().find(|(ancestor, _)| *ancestor == timeline) {
             Some((_, switch)) if local.lsn <= *switch => None,
             Some((_, switch)) => Some(format!(
@@ -145,7 +146,8 @@ mod tests {
     use super::*;
 
     fn end(timeline: u32, lsn: u64) -> WalEnd {
-        let (timeline, lsn) = (Timeline(timeline), Lsn(lsn));
+        let timeline = Timeline(timeline);
+        let lsn = Lsn(lsn);
         WalEnd { timeline, lsn }
     }
 
@@ -221,7 +223,8 @@ mod tests {
 
     #[test]
     fn the_address_of_a_standby_leader_is_read_from_its_name() {
-        let (long, too_long) = ("h".repeat(50), "h".repeat(60));
+        let long = "h".repeat(50);
+        let too_long = "h".repeat(60);
         for (host, found) in [("fd00::1", "fd00::1"), (&long, &long), (&too_long, "10.0.0.9")] {
             let sender = WalSender {
                 usename: "replicator".to_owned(),

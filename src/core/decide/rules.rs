@@ -454,7 +454,8 @@ fn promote_caught_up(view: &View<'_>) -> Option<Verdict> {
         candidates(view).into_iter().partition(|c| c.last_lsn >= end.lsn);
     // A standby with all WAL may still have so much to replay that a restart is faster.
     let is_late = |c: &Candidate| {
-        let (restart_ms, standby) = (redo::restart_ms(view), view.fresh(&c.name));
+        let restart_ms = redo::restart_ms(view);
+        let standby = view.fresh(&c.name);
         let promotion_ms = standby.map_or(0, redo::promotion_ms);
         restart_ms.is_some_and(|restart_ms| redo::is_clearly_sooner(restart_ms, promotion_ms))
     };

@@ -60,7 +60,8 @@ fn leases_are_over(scenario: &Scenario) -> bool {
 }
 
 fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCaseError> {
-    let (member, received) = (&scenario.state.members[name], &scenario.heard[name]);
+    let member = &scenario.state.members[name];
+    let received = &scenario.heard[name];
     let silence = (3 * scenario.settings.report_interval_ms).max(600);
     // A candidate that an operator named need be neither fit nor close, if it has all WAL of the last primary.
     let switchover = scenario
@@ -211,7 +212,8 @@ proptest! {
             let (rule, verdict) = plan(&scenario.view());
             let Verdict::Propose(act, _) = verdict else { return Ok(()) };
             is_allowed(&scenario, &act)?;
-            let (before, epoch) = (scenario.state.revision, scenario.state.epoch);
+            let before = scenario.state.revision;
+let epoch = scenario.state.epoch;
             let outcome = apply_act(&mut scenario, rule, act.clone());
             prop_assert_eq!(outcome, Outcome::Applied(before.next()), "{:?}", act);
             if scenario.state.epoch != epoch {

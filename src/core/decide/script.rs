@@ -324,7 +324,9 @@ impl Scenario {
 
     /// `primacy: b epoch=2 promotion timeline=2`, agreed just now.
     fn primacy(&mut self, words: &[(String, String)]) {
-        let (mut epoch, mut origin, mut on) = (self.state.epoch.next(), Origin::Promotion, None);
+        let mut epoch = self.state.epoch.next();
+        let mut origin = Origin::Promotion;
+        let mut on = None;
         let (who, rest) = words.split_first().unwrap();
         for (key, value) in rest {
             match key.as_str() {

@@ -81,7 +81,8 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             .push(test(value)),
         "fails" | "hangs" | "slow" | "error" => {
             let mut parts = value.split('/');
-            let (test, for_ms) = (test(parts.next().unwrap()), number(parts.next().unwrap()));
+            let test = test(parts.next().unwrap());
+            let for_ms = number(parts.next().unwrap());
             let peer = parts.next().map(Into::into);
             let tests = report.self_tests.get_or_insert_default();
             tests
@@ -187,7 +188,10 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "at" => postgres.location = Some(value.parse().unwrap()),
         "received" => postgres.received = Some(value.parse().unwrap()),
         "replayed" => postgres.replayed = Some(value.parse().unwrap()),
-        "nowhere" => (postgres.received, postgres.replayed) = (None, None),
+        "nowhere" => {
+            postgres.received = None;
+            postgres.replayed = None;
+        }
         "streamed" => postgres.streamed_in = (value != "none").then(|| Epoch(number(value))),
         "cut" => postgres.replication_state = None,
         "streams" => postgres.replication_state = Some("streaming".to_owned()),

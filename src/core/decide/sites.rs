@@ -50,7 +50,8 @@ pub(super) fn is_preferred(view: &View<'_>, name: &MemberName) -> bool {
 
 /// The rule that returns the primary to `preferred_site`. Each attempt starts the period again.
 pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
-    let (state, period_ms) = (view.state, view.settings.failback_after_ms);
+    let state = view.state;
+    let period_ms = view.settings.failback_after_ms;
     let site = view.settings.preferred_site.as_ref().filter(|_| period_ms > 0)?;
     let primary = healthy_epoch(view).and(view.holding())?;
     let is_idle = state.switchover.is_none()
@@ -91,7 +92,8 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
     let reached = &primary.monitoring.round_trips_ms;
     let least_late = reached.keys().map(|id| late(primary, *id)).min().unwrap_or(0);
     let cost = |received: &ReceivedReport| {
-        let (info, own) = (&received.report.info, &received.report.monitoring.round_trips_ms);
+        let info = &received.report.info;
+        let own = &received.report.monitoring.round_trips_ms;
         if late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late || has_failed_disk(&received.report)
         {
             return Some((info.raft_id, IMPAIRED_MS));

@@ -59,7 +59,8 @@ pub(super) fn demote(view: &View<'_>) -> Option<Verdict> {
 
 /// The rule `remote-cluster`.
 pub(super) fn record(view: &View<'_>) -> Option<Verdict> {
-    let (state, known) = (view.state, &view.state.remote_clusters);
+    let state = view.state;
+    let known = &view.state.remote_clusters;
     let survey = view.fresh(state.primacy.holder()?)?.report.survey(state.epoch)?;
     if let Some(gone) = survey.replaced.iter().find_map(|id| known.get(id)) {
         return propose(

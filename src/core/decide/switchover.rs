@@ -65,7 +65,8 @@ fn under_way<'a>(view: &'a View<'_>) -> Option<(&'a Switchover, &'a SwitchoverUn
 fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
     let (received, end, why) = view.ended()?;
     view.state.is_confirmed().then_some(())?;
-    let (holder, to) = (received.report.member(), &begun.to);
+    let holder = received.report.member();
+    let to = &begun.to;
     let target = candidate::named(view, to);
     if let (Ok(target), Some(end)) = (&target, end)
         && target.has_streamed
@@ -152,12 +153,13 @@ fn after_lease_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
     (has_no_holder && over).then_some(())?;
     (switchover.accept_loss || !view.state.sync.is_on()).then_some(())?;
     let target = candidate::named(view, &begun.to).ok()?;
-    let over = match view.now >= view.failover_at() {
-        true => format!("the primary's lease (epoch {}) has expired", begun.epoch),
-        false => format!(
+    let over = if view.now >= view.failover_at() {
+        format!("the primary's lease (epoch {}) has expired", begun.epoch)
+    } else {
+        format!(
             "an operator confirmed that the primary (epoch {}) is down",
             begun.epoch
-        ),
+        )
     };
     let loss = if switchover.accept_loss {
         "; an operator accepted the possible loss of acknowledged commits"

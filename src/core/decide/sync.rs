@@ -148,9 +148,10 @@ pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
 
 /// An addition to the reason for a quorum that does not meet `synchronous_cross_site`; empty otherwise.
 pub(super) fn weakening(view: &View<'_>, quorum: &Quorum) -> &'static str {
-    match view.settings.crosses_sites() && !sites::crosses(view.state, quorum) {
-        true => "; no standby at another site is available, so commits are acknowledged at one site only",
-        false => "",
+    if view.settings.crosses_sites() && !sites::crosses(view.state, quorum) {
+        "; no standby at another site is available, so commits are acknowledged at one site only"
+    } else {
+        ""
     }
 }
 
@@ -196,10 +197,8 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
     let is_eligible = |member: &Member, received: &ReceivedReport, counts: bool| {
         let name = &member.info.name;
         let trip_ms = received.report.round_trip_ms();
-        let (floor, allowed) = (
-            floor.plus(CONNECT_TRIPS * trip_ms),
-            allowed + STALL_TRIPS * trip_ms,
-        );
+        let floor = floor.plus(CONNECT_TRIPS * trip_ms);
+        let allowed = allowed + STALL_TRIPS * trip_ms;
         let now = view.fresh(name).is_some() && streams(&received.report, epoch);
         let lately = sampled_at.since(received.streamed_at.max(floor)) < allowed.max(1);
         // A stalled stream looks healthy to the standby, which would otherwise be removed and added repeatedly.

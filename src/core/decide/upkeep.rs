@@ -54,7 +54,8 @@ pub(super) fn remove_member(view: &View<'_>) -> Option<Verdict> {
 }
 
 pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
-    let (ttl, wait) = (view.state.ttl_ms, view.state.wait_ttl_ms);
+    let ttl = view.state.ttl_ms;
+    let wait = view.state.wait_ttl_ms;
     let since = view.ttl_since.max(view.lead_since);
     (wait > ttl && view.now >= lease::move_at(since, None, wait)).then_some(())?;
     propose(
@@ -65,7 +66,8 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
 
 /// Lengthens leases before one is lost.
 pub(super) fn lengthen_ttl(view: &View<'_>) -> Option<Verdict> {
-    let (ttl_ms, wanted) = (view.state.ttl_ms, view.required_ttl_ms());
+    let ttl_ms = view.state.ttl_ms;
+    let wanted = view.required_ttl_ms();
     (view.state.epoch > Epoch(0) && ttl_ms < wanted).then_some(())?;
     let why = match view.round_trip_ms() {
         ms if lease::ttl_for_distance(ms) >= wanted => format!("the round trip to a voter takes {ms} ms"),
@@ -77,7 +79,8 @@ pub(super) fn lengthen_ttl(view: &View<'_>) -> Option<Verdict> {
 
 /// Halves the lease length at most: too long costs a longer failover, too short a needless one.
 pub(super) fn shorten_ttl(view: &View<'_>) -> Option<Verdict> {
-    let (ttl_ms, wanted) = (view.state.ttl_ms, view.required_ttl_ms());
+    let ttl_ms = view.state.ttl_ms;
+    let wanted = view.required_ttl_ms();
     let calm_since = view.late_at.max(view.ttl_since).max(view.lead_since);
     let is_calm = view.now.since(calm_since) >= CALM_MS;
     (wanted < ttl_ms && is_calm).then_some(())?;
@@ -102,7 +105,8 @@ pub(super) fn initialized(view: &View<'_>) -> Option<Verdict> {
     let received = view.holding()?;
     let postgres = received.report.postgres.as_ref()?;
     view.leads(&received.report, *epoch).then_some(())?;
-    let (system_id, timeline) = (postgres.system_id?, postgres.timeline?);
+    let system_id = postgres.system_id?;
+    let timeline = postgres.timeline?;
     let verb = if view.state.primacy.is_standby() {
         "follows"
     } else {

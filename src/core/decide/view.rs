@@ -90,7 +90,8 @@ impl View<'_> {
 
     /// Scales a limit for silence by how much longer leases are than configured, and at least by the time for a lost packet.
     pub fn scale_with_ttl(&self, limit_ms: u64) -> u64 {
-        let (configured, ttl) = (self.settings.ttl_ms.max(1), self.state.ttl_ms);
+        let configured = self.settings.ttl_ms.max(1);
+        let ttl = self.state.ttl_ms;
         (limit_ms * ttl.max(configured) / configured).max(self.with_distance(limit_ms))
     }
 
@@ -151,7 +152,8 @@ impl View<'_> {
     /// The holder, if this leader receives no reports from it while its lease may still be valid; another voter may receive them.
     pub fn silent_holder(&self) -> Option<SilentHolder> {
         let (holder, _) = self.state.primacy.held()?;
-        let (max_report_age_ms, begun) = (self.max_report_age_ms(), self.lead_since.max(self.held_since));
+        let max_report_age_ms = self.max_report_age_ms();
+        let begun = self.lead_since.max(self.held_since);
         let received_at = self.reports.get(holder).map_or(begun, |received| received.at);
         let silent_ms = self.now.since(received_at);
         // A new leader needs the time of one report to receive one from every member.
@@ -255,9 +257,10 @@ impl View<'_> {
         let (name, _) = self.state.primacy.held()?;
         let ended = self.ended().and_then(|(_, end, _)| end).map(|end| end.lsn);
         let sampled = self.reports.get(name)?.report.postgres.as_ref().and_then(|p| {
-            match self.state.primacy.is_standby() {
-                true => last_lsn(p),
-                false => p.location,
+            if self.state.primacy.is_standby() {
+                last_lsn(p)
+            } else {
+                p.location
             }
         });
         ended.max(sampled)

@@ -169,7 +169,8 @@ mod tests {
             report.monitoring.pgbouncer = status(other);
             yields(None, status(own), &"a".into(), &[AgedReport { report, age_ms }])
         };
-        let (up, down) = (Some(true), Some(false));
+        let up = Some(true);
+        let down = Some(false);
         assert!(yields(down, up, VipStatus::Eligible, 0));
         assert!(yields(down, up, VipStatus::Holding, 0));
         assert!(!yields(down, up, VipStatus::No, 0));

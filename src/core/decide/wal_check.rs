@@ -34,7 +34,8 @@ const SHORT_READ_WAIT_MS: u64 = 1_000;
 /// it claims to have.
 pub(super) fn min_wal(view: &View<'_>, name: &MemberName) -> Option<WalEnd> {
     let report = &view.reports.get(name)?.report;
-    let (postgres, timeline) = (report.postgres.as_ref()?, view.state.timeline()?);
+    let postgres = report.postgres.as_ref()?;
+    let timeline = view.state.timeline()?;
     let on_timeline = |lsn| WalEnd { timeline, lsn };
     let promised = current_promise(view, report).map(|promise| promise.end);
     let claimed = promised.or(last_lsn(postgres).map(on_timeline))?;
@@ -101,7 +102,8 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
 /// The rule `compare-wal`: records what has become known about a standby's WAL.
 pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
     view.state.members.values().find_map(|member| {
-        let (name, before) = (&member.info.name, status(view, member));
+        let name = &member.info.name;
+        let before = status(view, member);
         let postgres = view.fresh(name).and_then(|received| own_postgres(view, received));
         let after = match before {
             // The right disk was put back after the failover. The rule `lost-wal` does this for the primary.
@@ -221,10 +223,8 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
     let holder = &confirmed_primary(view)?.info.name;
     let received = view.reports.get(holder)?;
     let postgres = received.report.postgres.as_ref()?;
-    let (is_cold, end) = (
-        postgres.found_stopped && has_ended(view, received),
-        final_end(view, received),
-    );
+    let is_cold = postgres.found_stopped && has_ended(view, received);
+    let end = final_end(view, received);
     (is_restart || is_cold && !is_proven_without(view, holder)).then_some(())?;
     let waited = view
         .now
@@ -405,7 +405,8 @@ fn is_unread(view: &View<'_>, report: &Report, end: Option<WalEnd>) -> bool {
 /// The end of a standby's WAL, if it can only have come from the primary, whose WAL now ends at `primary`.
 pub(super) fn shared_end(view: &View<'_>, member: &Member, primary: WalEnd) -> Option<WalEnd> {
     let received = view.fresh(&member.info.name)?;
-    let (postgres, end) = (own_postgres(view, received)?, whole_end(view, &received.report)?);
+    let postgres = own_postgres(view, received)?;
+    let end = whole_end(view, &received.report)?;
     let may_differ = match status(view, member) {
         Some(WalStatus::Unchecked(from)) => from < primary,
         Some(WalStatus::Diverged(_) | WalStatus::Lost { .. }) => true,

@@ -100,12 +100,15 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         (interval_ms > 0 && now_ms.saturating_sub(at_ms) > 2 * interval_ms)
             || is_in_future(at_ms, now_ms, interval_ms)
     };
-    let dated = |what: &str, at_ms: u64| match at_ms > now_ms {
-        true => format!(
-            "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes; see Clocks in docs/backup.md",
-            utc(at_ms)
-        ),
-        false => format!("the last {what} is from {}", utc(at_ms)),
+    let dated = |what: &str, at_ms: u64| {
+        if at_ms > now_ms {
+            format!(
+                "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes; see Clocks in docs/backup.md",
+                utc(at_ms)
+            )
+        } else {
+            format!("the last {what} is from {}", utc(at_ms))
+        }
     };
     match (&status.last, &state.backups.tested) {
         (None, _) => {
@@ -139,7 +142,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
 
 /// `None` unless the primary has a repository.
 pub(super) fn summary(evidence: &Evidence<'_>) -> Option<BackupHealth> {
-    let (status, tested) = (status(evidence)?, evidence.facts.state.backups.tested.as_ref());
+    let status = status(evidence)?;
+    let tested = evidence.facts.state.backups.tested.as_ref();
     let recoverable_from_ms = status.recoverable_from_ms.filter(|_| status.gap.is_none());
     Some(BackupHealth {
         summary: match (&status.last, recoverable_from_ms) {

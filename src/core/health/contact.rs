@@ -22,16 +22,18 @@ pub fn lost_contact(facts: &Facts, now: Moment) -> Option<Condition> {
     if facts.is_fresh(now) || now.since(facts.begun) < Facts::patience_ms(&facts.settings) {
         return None;
     }
-    let (voters, unreachable) = (facts.raft.voter_ids.len(), &facts.raft.silent_voters);
+    let voters = facts.raft.voter_ids.len();
+    let unreachable = &facts.raft.silent_voters;
     let reachable = voters.saturating_sub(unreachable.len());
     let missing = (voters / 2 + 1).saturating_sub(reachable);
     // A node without a vote learns of the other members only through the leader.
     if missing == 0 || !facts.raft.voter_ids.contains(&facts.raft.id) {
         return (facts.last_seen > Moment(0)).then(|| no_contact(facts));
     }
-    let effect = match facts.state.pause.is_on() || facts.settings.failsafe_mode {
-        true => "no failover or configuration change is possible",
-        false => "no node can accept writes",
+    let effect = if facts.state.pause.is_on() || facts.settings.failsafe_mode {
+        "no failover or configuration change is possible"
+    } else {
+        "no node can accept writes"
     };
     Some(Condition::new(
         Code::NoMajority,

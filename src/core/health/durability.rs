@@ -86,15 +86,14 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
 }
 
 fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condition>) {
-    let (state, settings) = (&evidence.facts.state, &evidence.facts.settings);
+    let state = &evidence.facts.state;
+    let settings = &evidence.facts.settings;
     // A single node has no standby to wait for.
     if settings.synchronous_mode == SyncMode::Off || state.members.len() == 1 {
         return;
     }
-    let (count, wanted) = (
-        state.sync.current().map_or(0, |quorum| quorum.count),
-        settings.synchronous_node_count,
-    );
+    let count = state.sync.current().map_or(0, |quorum| quorum.count);
+    let wanted = settings.synchronous_node_count;
     let mut add = |code, text: String| found.push(Condition::new(code, text));
     match &leader.alone {
         Some(why) => add(
@@ -138,8 +137,10 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
 
 /// The most fundamental problem of a running standby.
 fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &PostgresReport) -> Option<Condition> {
-    let (state, settings) = (&evidence.facts.state, &evidence.facts.settings);
-    let (name, tags) = (report.member(), &report.info.tags);
+    let state = &evidence.facts.state;
+    let settings = &evidence.facts.settings;
+    let name = report.member();
+    let tags = &report.info.tags;
     // A standby that is never promoted may delay its replay on purpose.
     let reached = if tags.nofailover {
         postgres.received.max(postgres.replayed)

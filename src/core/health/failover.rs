@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 pub(super) type Outages = BTreeMap<MemberName, Option<String>>;
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
-    let (facts, state) = (evidence.facts, &evidence.facts.state);
+    let facts = evidence.facts;
+    let state = &evidence.facts.state;
     for name in state
         .members
         .keys()

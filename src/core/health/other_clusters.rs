@@ -9,7 +9,9 @@ const STALLED_MS: u64 = 8_000;
 
 /// The most fundamental problem of a running standby leader, unless it reports one itself.
 pub(super) fn upstream_problem(evidence: &Evidence<'_>, leader: &Report) -> Option<(Code, String)> {
-    let (facts, state, upstream) = (evidence.facts, &evidence.facts.state, leader.upstream());
+    let facts = evidence.facts;
+    let state = &evidence.facts.state;
+    let upstream = leader.upstream();
     if leader
         .monitoring
         .conditions

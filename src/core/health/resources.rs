@@ -33,9 +33,10 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             .leader()
             .and_then(|leader| Some((leader.member(), running(leader)?.lowered_limit()?)));
         let hint = lowered.map_or_else(String::new, |(primary, limit)| {
-            let first = match evidence.facts.state.primacy.is_standby() {
-                true => "decrease it in the upstream cluster".to_owned(),
-                false => format!("run `matriarch restart {primary}`"),
+            let first = if evidence.facts.state.primacy.is_standby() {
+                "decrease it in the upstream cluster".to_owned()
+            } else {
+                format!("run `matriarch restart {primary}`")
             };
             format!(". Hint: {limit} was decreased, so first {first}")
         });
@@ -82,7 +83,8 @@ fn clock_skew(evidence: &Evidence<'_>, member: &MemberName, leader: &MemberName)
         let mut all = evidence.facts.members.iter();
         all.find(|aged| aged.report.member() == name)?.wall_ms()
     };
-    let (own_ms, other_ms) = (clock_ms(member)?, clock_ms(leader)?);
+    let own_ms = clock_ms(member)?;
+    let other_ms = clock_ms(leader)?;
     let skew_ms = own_ms.abs_diff(other_ms);
     (skew_ms >= CLOCK_SKEW_MS).then(|| {
         let text = format!(
@@ -211,8 +213,9 @@ pub(super) fn summary(found: &[Condition]) -> String {
         .filter(|code| code.topic() == Topic::Resources)
         .collect();
     codes.dedup();
-    match codes.is_empty() {
-        true => "no shortages or differences between members found".to_owned(),
-        false => list(codes.iter().map(|code| code.as_str())),
+    if codes.is_empty() {
+        "no shortages or differences between members found".to_owned()
+    } else {
+        list(codes.iter().map(|code| code.as_str()))
     }
 }

@@ -27,7 +27,8 @@ pub struct SiteHealth {
 
 /// The sites, by name. `outages` is empty while nothing can be predicted.
 pub(super) fn predict(evidence: &Evidence<'_>, outages: &Outages) -> Vec<SiteHealth> {
-    let (state, voters) = (&evidence.facts.state, &evidence.facts.raft.voter_ids);
+    let state = &evidence.facts.state;
+    let voters = &evidence.facts.raft.voter_ids;
     let mut sites: BTreeMap<&str, Vec<&MemberName>> = BTreeMap::new();
     for (site, name) in state
         .members
@@ -38,15 +39,14 @@ pub(super) fn predict(evidence: &Evidence<'_>, outages: &Outages) -> Vec<SiteHea
     }
     let describe = |(site, members): (&str, Vec<&MemberName>)| {
         let outage = (!outages.is_empty()).then(|| outage(evidence, &members));
-        let may_lose_commits = match state.sync.is_on() {
-            true => !state.sync.met_by(|name, _| !members.contains(&name)),
-            false => {
-                !state.primacy.is_standby()
-                    && state
-                        .primacy
-                        .last()
-                        .is_some_and(|(primary, _)| members.contains(&primary))
-            }
+        let may_lose_commits = if state.sync.is_on() {
+            !state.sync.met_by(|name, _| !members.contains(&name))
+        } else {
+            !state.primacy.is_standby()
+                && state
+                    .primacy
+                    .last()
+                    .is_some_and(|(primary, _)| members.contains(&primary))
         };
         SiteHealth {
             name: site.to_owned(),
@@ -71,7 +71,8 @@ pub(super) fn round_trip_ms(one: &Report, other: &Report) -> Option<u64> {
 }
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
-    let (state, settings) = (&evidence.facts.state, &evidence.facts.settings);
+    let state = &evidence.facts.state;
+    let settings = &evidence.facts.settings;
     let without: Vec<_> = state
         .members
         .keys()

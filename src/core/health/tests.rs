@@ -61,7 +61,8 @@ fn become_witness(facts: &mut Facts) {
         .unwrap()
         .info
         .postgres = None;
-    (report(facts, 2).info.postgres, report(facts, 2).postgres) = (None, None);
+    report(facts, 2).info.postgres = None;
+    report(facts, 2).postgres = None;
 }
 
 fn upstream(facts: &mut Facts) -> &mut UpstreamReport {

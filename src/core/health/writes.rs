@@ -10,9 +10,12 @@ const BLOCKED_MS: u64 = 4_000;
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let state = &evidence.facts.state;
     let is_standby = state.primacy.is_standby();
-    let leader = evidence.leader().filter(|leader| match is_standby {
-        true => running(leader).is_some(),
-        false => leader.gate() == Some(state.epoch),
+    let leader = evidence.leader().filter(|leader| {
+        if is_standby {
+            running(leader).is_some()
+        } else {
+            leader.gate() == Some(state.epoch)
+        }
     });
     let Some(leader) = leader else {
         return found.push(Condition::new(Code::NoPrimary, why_no_primary(evidence)));
@@ -132,9 +135,12 @@ fn vip<'a>(evidence: &Evidence<'a>) -> Option<(IpAddr, Vec<&'a MemberName>)> {
 }
 
 pub(super) fn vip_summary(evidence: &Evidence<'_>) -> Option<String> {
-    vip(evidence).map(|(address, holders)| match holders.is_empty() {
-        true => format!("{address} is on no reachable member"),
-        false => format!("{address} is on {}", list(holders)),
+    vip(evidence).map(|(address, holders)| {
+        if holders.is_empty() {
+            format!("{address} is on no reachable member")
+        } else {
+            format!("{address} is on {}", list(holders))
+        }
     })
 }
 

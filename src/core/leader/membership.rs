@@ -89,9 +89,10 @@ pub fn remove(
                 format!("{name} is no longer allowed to join"),
             );
         }
-        return match state.is_removed(&name) {
-            true => Ok(unchanged(format!("{name} has already been removed"))),
-            false => Err(refusal!(NotFound, "no member is named {name}")),
+        return if state.is_removed(&name) {
+            Ok(unchanged(format!("{name} has already been removed")))
+        } else {
+            Err(refusal!(NotFound, "no member is named {name}"))
         };
     };
     if state.is_removed(&name) {

@@ -135,9 +135,10 @@ impl Core {
 
     /// Time until the next evaluation if no report arrives, ms.
     pub fn wait_ms(&self, leads: bool) -> u64 {
-        match leads {
-            true => self.wait_ms.unwrap_or(TICK_MS),
-            false => FOLLOWER_TICK_MS,
+        if leads {
+            self.wait_ms.unwrap_or(TICK_MS)
+        } else {
+            FOLLOWER_TICK_MS
         }
     }
 

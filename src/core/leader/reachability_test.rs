@@ -38,7 +38,8 @@ fn a_primary_is_unreachable_from_a_late_report_until_its_lease_expires() {
 }
 
 fn answer_at(at: Moment, age_ms: Option<u64>) -> VoterAnswer {
-    let (voter, asked_at) = (7, at);
+    let voter = 7;
+    let asked_at = at;
     VoterAnswer {
         voter,
         asked_at,

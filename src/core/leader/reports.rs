@@ -517,7 +517,8 @@ impl MemberReports {
         {
             inner.withheld = Some(state.epoch);
         }
-        (inner.standing, inner.overruled) = (standing, overruled);
+        inner.standing = standing;
+        inner.overruled = overruled;
         if is_late {
             inner.late_at = now;
         }

@@ -33,7 +33,8 @@ pub fn ask(view: &View<'_>, request: &SwitchoverRequest, received: Moment) -> Re
         .as_ref()
         .map(|_| format!("{} scheduled", title(switchover.word())));
     let done = RequestResult::text(ResultCode::Accepted, text.unwrap_or_default());
-    let (word, reason) = (switchover.word(), describe(&switchover));
+    let word = switchover.word();
+    let reason = describe(&switchover);
     Ok(Decision::Propose(
         Box::new(Act::RequestSwitchover(switchover)),
         word,
@@ -72,10 +73,8 @@ pub fn cancel(state: &State) -> Result<Decision, Refusal> {
 fn describe(switchover: &Switchover) -> String {
     let name =
         |name: &Option<MemberName>, none: &str| name.as_ref().map_or(none.to_owned(), ToString::to_string);
-    let (from, to) = (
-        name(&switchover.from, "the current primary"),
-        name(&switchover.to, "the best candidate"),
-    );
+    let from = name(&switchover.from, "the current primary");
+    let to = name(&switchover.to, "the best candidate");
     let at = switchover
         .at
         .as_ref()

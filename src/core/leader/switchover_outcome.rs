@@ -53,7 +53,8 @@ mod tests {
             candidate: candidate.map(str::to_owned),
             ..SwitchoverRequest::default()
         };
-        let (a, b) = (MemberName::from("a"), MemberName::from("b"));
+        let a = MemberName::from("a");
+        let b = MemberName::from("b");
         let now = Some(&scenario.state);
         for (failover, candidate, before, state, status, text) in [
             (

@@ -105,9 +105,10 @@ impl Evidence<'_> {
             .view
             .fresh(name)
             .ok_or_else(|| Waiting(format!("{name} is unreachable")))?;
-        match received.report.revision >= self.procedure.since && received.sampled_at() >= self.began {
-            true => Ok(&received.report),
-            false => Err(Waiting(format!("{name} has not reported its current state"))),
+        if received.report.revision >= self.procedure.since && received.sampled_at() >= self.began {
+            Ok(&received.report)
+        } else {
+            Err(Waiting(format!("{name} has not reported its current state")))
         }
     }
 
@@ -124,9 +125,10 @@ impl Evidence<'_> {
             .held()
             .ok_or_else(|| Waiting("a failover is in progress".to_owned()))?;
         let report = self.report(holder)?;
-        match report.gate() == Some(epoch) {
-            true => Ok(report),
-            false => Err(Waiting(format!("primary {holder} does not accept writes"))),
+        if report.gate() == Some(epoch) {
+            Ok(report)
+        } else {
+            Err(Waiting(format!("primary {holder} does not accept writes")))
         }
     }
 
@@ -176,7 +178,8 @@ pub fn plan(
     view: &View<'_>,
     began: &BTreeMap<Revision, Moment>,
 ) -> (Option<Proposal>, BTreeMap<Revision, String>) {
-    let (mut proposal, mut waits) = (None, BTreeMap::new());
+    let mut proposal = None;
+    let mut waits = BTreeMap::new();
     for procedure in view.state.running() {
         let began = began.get(&procedure.since).copied().unwrap_or(view.now);
         match advance(&Evidence {
@@ -260,9 +263,13 @@ fn start(work: Work, with: Option<Act>, state: &State, wall_ms: u64) -> Proposal
 
 /// Records a step.
 fn take(step: Step, procedure: &Procedure, state: &State) -> Proposal {
-    let (mut record, mut with) = (Box::new(procedure.clone()), None);
+    let mut record = Box::new(procedure.clone());
+    let mut with = None;
     match step {
-        Step::Continue(work, act) => (record.work, with) = (work, act.map(Box::new)),
+        Step::Continue(work, act) => {
+            record.work = work;
+            with = act.map(Box::new);
+        }
         Step::End(outcome) => record.outcome = Some(outcome),
     }
     if phase(&record.work).name != phase(&procedure.work).name {
@@ -289,11 +296,12 @@ fn standbys(state: &State) -> impl Iterator<Item = &MemberName> {
 }
 
 fn refuse_in_pause(state: &State) -> Result<(), Refusal> {
-    match state.pause.is_on() {
-        true => Err(refusal!(
+    if state.pause.is_on() {
+        Err(refusal!(
             "the cluster is paused. Hint: run `matriarch resume` first"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

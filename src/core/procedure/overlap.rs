@@ -99,7 +99,9 @@ pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), 
 
 /// The refusal that names a running procedure.
 pub(super) fn conflict(other: &Procedure) -> Refusal {
-    let (id, kind, what) = (other.id, kind(&other.work), describe(other));
+    let id = other.id;
+    let kind = kind(&other.work);
+    let what = describe(other);
     refusal!(
         Conflict,
         "procedure {id} ({kind}) is in progress: {what}. Hint: see `matriarch procedure watch {id}`"

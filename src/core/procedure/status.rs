@@ -141,7 +141,8 @@ impl ProcedureStatus {
 }
 
 fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus {
-    let (phase, runs) = (phase(&procedure.work), procedure.outcome.is_none());
+    let phase = phase(&procedure.work);
+    let runs = procedure.outcome.is_none();
     let progress = |name: &MemberName| {
         let aged = facts.members.iter().find(|aged| aged.report.member() == name)?;
         let is_reachable = aged.age_ms + now.since(facts.members_at) < Facts::patience_ms(&facts.settings);

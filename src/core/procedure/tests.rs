@@ -40,11 +40,10 @@ impl Fixture {
     }
 
     fn report(&mut self, name: &str, word: Option<&str>) {
-        let (state, received) = (
-            &self.cluster.state,
-            self.cluster.heard.get_mut(&name.into()).unwrap(),
-        );
-        (received.at, received.report.revision) = (self.cluster.now, state.revision);
+        let state = &self.cluster.state;
+        let received = self.cluster.heard.get_mut(&name.into()).unwrap();
+        received.at = self.cluster.now;
+        received.report.revision = state.revision;
         received.report.monitoring.repository = Some(Default::default());
         received.report.monitoring.measurements.get_or_insert_default();
         received.report.serves = state.primacy.holder() == Some(&name.into());
@@ -90,7 +89,8 @@ impl Fixture {
 
     fn answer(&mut self, question: &str) -> String {
         let words: Vec<&str> = question.split(' ').collect();
-        let (view, state) = (self.cluster.view(), &self.cluster.state);
+        let view = self.cluster.view();
+        let state = &self.cluster.state;
         let request = |operator_request| super::upgrade::request(&view, &operator_request);
         let decided = match words[..] {
             ["reports", names, ref word @ ..] => {
@@ -232,7 +232,8 @@ fn data_is_removed_only_on_positive_evidence() {
             of: Some(Incarnation(10)),
         }))
     };
-    let (data, unreadable) = (|id| Ok(Some((id, Timeline(1)))), Failure::transient("unreadable"));
+    let data = |id| Ok(Some((id, Timeline(1))));
+    let unreadable = Failure::transient("unreadable");
     let cases = [
         ("it has exchanged", 8, data(7), record(5)),
         ("it has exchanged, and not recorded that", 8, data(7), record(3)),
@@ -261,7 +262,9 @@ fn data_is_removed_only_on_positive_evidence() {
     ];
     for (what, system_id, data, record) in cases {
         let mut state = Scenario::healthy_cluster(&["a", "b"]).state;
-        (state.revision, state.system_id, state.superseded) = (Revision(9), Some(8), [7].into());
+        state.revision = Revision(9);
+        state.system_id = Some(8);
+        state.superseded = [7].into();
         let target = TargetObservation {
             exists: true,
             data,
@@ -277,7 +280,9 @@ fn data_is_removed_only_on_positive_evidence() {
         let after = duty(&state, &local);
         let mut procedure = upgrade(Revision(3));
         if let Work::Upgrade(upgrade) = &mut procedure.work {
-            (upgrade.serving, upgrade.target, upgrade.generation) = (18, 15, Revision(5));
+            upgrade.serving = 18;
+            upgrade.target = 15;
+            upgrade.generation = Revision(5);
         }
         state.procedures.push(procedure);
         text += &format!(

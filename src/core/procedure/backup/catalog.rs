@@ -37,11 +37,12 @@ impl BackupInfo {
     /// It has.
     pub fn check(&self) -> Result<(), Failure> {
         let label = &self.label;
-        match self.has_errors {
-            true => Err(permanent!(
+        if self.has_errors {
+            Err(permanent!(
                 "backup {label} contains pages with invalid checksums, so the primary's data is damaged. Hint: `pgbackrest info --set={label}` lists the files"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -217,7 +218,8 @@ impl Catalog {
             let more = if self.is_upgraded { "; for backups from before a major upgrade, see Backups in docs/upgrade.md" } else { "" };
             permanent!("{target} is before the end of the oldest usable backup. Hint: the earliest target is {} (LSN {}){more}", utc(oldest.stop_ms), oldest.wal.end)
         })?;
-        let (reach, end) = (self.reach(backup.wal.start), self.end_for(target));
+        let reach = self.reach(backup.wal.start);
+        let end = self.end_for(target);
         match target {
             RecoveryTarget::Lsn(lsn) if *lsn >= end.max(reach) => Err(permanent!(
                 "{target} is after the end of the archived WAL of timeline {timeline}, which is at {}",

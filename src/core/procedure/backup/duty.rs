@@ -114,7 +114,8 @@ pub fn data_move(state: &State, me: &MemberName) -> Option<DataMove> {
         .restores()
         .filter(|(_, restore)| restore.plan.mode.replaces_data() && restore.member == *me);
     let (procedure, restore) = own.next()?;
-    let ((copy, keep), timeline) = (CopyId::of(procedure, restore), restore.attempt?.reserved?);
+    let (copy, keep) = CopyId::of(procedure, restore);
+    let timeline = restore.attempt?.reserved?;
     let is_primary = state.primacy.last().is_some_and(|(holder, _)| holder == me);
     match restore.phase {
         Exchange => (is_primary && state.timeline() == Some(timeline)).then_some(DataMove::Install {

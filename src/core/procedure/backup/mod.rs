@@ -116,7 +116,8 @@ pub(super) fn require_repository(report: &Report) -> Result<(), Refusal> {
 }
 
 pub(super) fn advance(backup: &Backup, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
-    let (state, primary) = (evidence.view.state, evidence.primary()?);
+    let state = evidence.view.state;
+    let primary = evidence.primary()?;
     let progress = evidence.progress(primary.member());
     let progress = progress.filter(|progress| progress.is_done || progress.error.is_some());
     let progress = progress.ok_or_else(|| Waiting(String::new()))?;
@@ -155,12 +156,13 @@ fn after_backup(state: &State, primary: &Report) -> BackupRecord {
         .repository
         .as_ref()
         .map(|status| status.repository.clone());
-    let mut record = match repository == state.backups.repository {
-        true => state.backups.clone(),
-        false => BackupRecord {
+    let mut record = if repository == state.backups.repository {
+        state.backups.clone()
+    } else {
+        BackupRecord {
             repository,
             ..BackupRecord::default()
-        },
+        }
     };
     if std::mem::replace(&mut record.system_id, state.system_id)
         .is_some_and(|before| Some(before) != state.system_id)

@@ -63,7 +63,8 @@ fn a_backup_is_chosen_only_if_the_archive_leads_from_it_to_the_target() {
 #[test]
 fn a_backup_that_is_dated_before_its_predecessor_is_not_chosen_for_a_time() {
     let mut catalog = catalog(0);
-    (catalog.backups[0].start_ms, catalog.backups[0].stop_ms) = (50_000, 60_000);
+    catalog.backups[0].start_ms = 50_000;
+    catalog.backups[0].stop_ms = 60_000;
     let chosen = |target| catalog.choose(&target).ok().map(|backup| backup.label.as_str());
     assert_eq!(chosen(RecoveryTarget::Time(70_000_000)), Some("aF"));
     let refusal = catalog.choose(&RecoveryTarget::Time(10_000_000)).unwrap_err();
@@ -153,7 +154,8 @@ fn a_date_in_the_future_does_not_suspend_the_schedule() {
     };
     // The arguments are days after today.
     let request = |backups: &[u64], tested: u64| {
-        let (mut catalog, mut state) = (catalog(0), State::default());
+        let mut catalog = catalog(0);
+        let mut state = State::default();
         catalog.backups.truncate(backups.len());
         for (backup, days) in catalog.backups.iter_mut().zip(backups) {
             backup.start_ms = (TODAY + days) * DAY_MS;
@@ -180,13 +182,11 @@ fn a_date_in_the_future_does_not_suspend_the_schedule() {
 
 #[test]
 fn a_backup_beyond_a_fork_does_not_remain_the_last_one() {
-    let (catalog, config) = (
-        catalog(0),
-        BackupConfig {
-            interval_ms: 86_400_000,
-            ..BackupConfig::default()
-        },
-    );
+    let catalog = catalog(0);
+    let config = BackupConfig {
+        interval_ms: 86_400_000,
+        ..BackupConfig::default()
+    };
 
     let found = due(&catalog, &config, &State::default(), &Situation::default());
     assert_eq!(

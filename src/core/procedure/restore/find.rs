@@ -146,7 +146,8 @@ impl TimeSearch {
         let is_end = manager == "Transaction"
             && (description.starts_with("COMMIT") || description.starts_with("ABORT"));
         if let Some(us) = time(description).filter(|_| is_end) {
-            (self.follows_end, self.is_complete) = (us <= self.until_us, us > self.until_us);
+            self.follows_end = us <= self.until_us;
+            self.is_complete = us > self.until_us;
         }
     }
 }
@@ -351,7 +352,9 @@ impl Search {
 fn class_row(row: &[u8]) -> Option<([u32; 2], String)> {
     const HEAP: u32 = 2;
     let number = |at: usize| Some(u32::from_ne_bytes(row.get(at..at + 4)?.try_into().ok()?));
-    let (oid, method, file) = (number(0)?, number(84)?, number(88)?);
+    let oid = number(0)?;
+    let method = number(84)?;
+    let file = number(88)?;
     let is_table = match row.last()? {
         b'r' | b'm' if method == HEAP => true,
         b'i' | b't' | b'S' => false,

@@ -57,10 +57,12 @@ pub(super) fn phase(restore: &Restore) -> Phase {
 }
 
 pub(super) fn describe(restore: &Restore) -> String {
-    let (member, mode) = (&restore.member, restore.plan.mode);
-    let mut what = match restore.is_rollback {
-        true => "the state before the restore".to_owned(),
-        false => restore.plan.target.to_string(),
+    let member = &restore.member;
+    let mode = restore.plan.mode;
+    let mut what = if restore.is_rollback {
+        "the state before the restore".to_owned()
+    } else {
+        restore.plan.target.to_string()
     };
     if let Some(attempt) = restore
         .attempt
@@ -114,7 +116,8 @@ pub(super) fn start(
     plan: &RestorePlan,
     named: Option<&MemberName>,
 ) -> Result<Proposal, Refusal> {
-    let (state, target) = (view.state, &plan.target);
+    let state = view.state;
+    let target = &plan.target;
     primary(view)?;
     if let Some((other, _)) = state.restores().find(|(_, other)| other.plan.mode == plan.mode) {
         return Err(conflict(other));
@@ -164,7 +167,8 @@ fn choose_member(
     mode: RestoreMode,
     named: Option<&MemberName>,
 ) -> Result<MemberName, Refusal> {
-    let (state, primary) = (view.state, primary(view)?.member());
+    let state = view.state;
+    let primary = primary(view)?.member();
     let is_suitable = |name: &&MemberName| is_following(view, name) && check_member(view, mode, name).is_ok();
     // A second copy goes to another node, if there is one.
     let is_busy = |name: &&MemberName| state.restores().any(|(_, other)| other.member == **name);
@@ -214,7 +218,8 @@ fn check_member(view: &View<'_>, mode: RestoreMode, name: &MemberName) -> Result
         .filter(|report| report.postgres.is_some());
     let report = report.ok_or_else(|| refusal!("{name} is not a reachable member with data"))?;
     require_repository(report)?;
-    let (state, is_primary) = (view.state, view.state.primacy.holder() == Some(name));
+    let state = view.state;
+    let is_primary = view.state.primacy.holder() == Some(name);
     match &report.unpromotable {
         _ if !mode.replaces_data() || is_primary => Ok(()),
         Some(why) => Err(refusal!("{name} cannot become the primary: {why}")),
@@ -298,13 +303,11 @@ fn cutover(
 /// A rollback is a restore to the end of the replaced WAL. The member that has kept its data needs no backup for it.
 fn rollback(restore: &Restore, view: &View<'_>) -> Result<Step, Refusal> {
     refuse_in_pause(view.state)?;
-    let (replaced, mode) = (
-        restore
-            .replaced
-            .as_ref()
-            .ok_or_else(|| refusal!("nothing was replaced"))?,
-        restore.plan.mode,
-    );
+    let replaced = restore
+        .replaced
+        .as_ref()
+        .ok_or_else(|| refusal!("nothing was replaced"))?;
+    let mode = restore.plan.mode;
     let keeper =
         Some(&replaced.member).filter(|name| mode == RestoreMode::Cluster && is_following(view, name));
     let next = Restore {
@@ -374,7 +377,9 @@ pub(super) fn source_timeline(plan: &RestorePlan, state: &State) -> Timeline {
 }
 
 pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
-    let (view, state, member) = (evidence.view, evidence.view.state, &restore.member);
+    let view = evidence.view;
+    let state = evidence.view.state;
+    let member = &restore.member;
     let progress = evidence.progress(member).cloned().unwrap_or_default();
     match (&restore.phase, progress.error, progress.copy) {
         (Archive, ..) => archived(restore, evidence),
@@ -414,10 +419,7 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
             "the primary failed or was replaced during the cutover",
         )),
         (Cutover(_), ..) => Err(Waiting("the primary has not stopped".to_owned())),
-        (Exchange, ..) => evidence.primary().map(|_| exchanged(restore, state)).map_err(|Waiting(why)| match view.settings.synchronous_mode_strict {
-            true => Waiting(format!("{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it off with `matriarch edit-config`")),
-            false => Waiting(why),
-        }),
+        (Exchange, ..) => evidence.primary().map(|_| exchanged(restore, state)).map_err(|Waiting(why)| if view.settings.synchronous_mode_strict { Waiting(format!("{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it off with `matriarch edit-config`")) } else { Waiting(why) }),
         (Serving, ..) => Err(Waiting(String::new())),
         (CleanUp(outcome), ..) => {
             for name in [member]
@@ -452,7 +454,9 @@ fn is_lost(name: &MemberName, view: &View<'_>) -> bool {
 
 /// Recovery along the current timeline always has a target, because only then does PostgreSQL fail when WAL cannot be read.
 fn archived(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
-    let (view, member, primary) = (evidence.view, &restore.member, evidence.primary()?.member());
+    let view = evidence.view;
+    let member = &restore.member;
+    let primary = evidence.primary()?.member();
     let progress = evidence.progress(primary);
     if let Some(why) = progress.and_then(|progress| progress.error.as_ref()) {
         return Ok(expire(restore, &why.to_string(), view));
@@ -492,7 +496,9 @@ fn prepare(mut restore: Restore, view: &View<'_>) -> Step {
 
 /// The point of no return. No standby has the restored data, so its member is the whole quorum.
 fn complete(restore: &Restore, end: WalEnd, view: &View<'_>) -> Result<Step, Refusal> {
-    let (state, settings, member) = (view.state, view.settings, &restore.member);
+    let state = view.state;
+    let settings = view.settings;
+    let member = &restore.member;
     if let Some(switchover) = &state.switchover {
         return Err(refusal!(
             "a {} was requested during the cutover",
@@ -577,14 +583,12 @@ fn passed(restore: &Restore, copy: RestoredCopy, view: &View<'_>) -> Step {
         duration_ms.div_ceil(1_000)
     );
     let mut record = view.state.backups.clone();
-    (record.tested, record.test_failure) = (
-        Some(TestedBackup {
-            label,
-            at_ms: view.wall_ms,
-            duration_ms,
-        }),
-        None,
-    );
+    record.tested = Some(TestedBackup {
+        label,
+        at_ms: view.wall_ms,
+        duration_ms,
+    });
+    record.test_failure = None;
     Step::Continue(
         in_phase(restore, CleanUp(Succeeded(text))),
         Some(Act::RecordBackups(record)),
@@ -615,12 +619,13 @@ fn fail(restore: &Restore, why: &Failure, state: &State) -> Step {
 
 /// What an operator must know when a restore in place ends before its cutover.
 fn in_place_note(restore: &Restore) -> String {
-    match restore.plan.mode == RestoreMode::InPlace && restore.attempt.is_some() {
-        true => format!(
+    if restore.plan.mode == RestoreMode::InPlace && restore.attempt.is_some() {
+        format!(
             "\nIf {} was overwritten, it is cloned again, and cannot take over until then.",
             restore.member
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     }
 }
 

@@ -82,7 +82,8 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         .ok_or_else(|| refusal!(NotYet, "the cluster has no primary"))?
         .report
         .member();
-    let (mut remaining, mut not_pending) = (Vec::new(), Vec::new());
+    let mut remaining = Vec::new();
+    let mut not_pending = Vec::new();
     for name in standbys(state)
         .chain([primary])
         .filter(|name| members.is_empty() || members.contains(&name.0))
@@ -192,9 +193,10 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
             next.restarted.push(member.clone());
         }
     }
-    Ok(match next.remaining.is_empty() {
-        true => enter(next, RestartPhase::Verify, None),
-        false => enter(next, RestartPhase::Wait, None),
+    Ok(if next.remaining.is_empty() {
+        enter(next, RestartPhase::Verify, None)
+    } else {
+        enter(next, RestartPhase::Wait, None)
     })
 }
 
@@ -212,7 +214,8 @@ fn interruption(restart: &RollingRestart, state: &State) -> Option<String> {
 
 /// Restarts the next member, or moves the primary away from it, once all members concerned are healthy.
 fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
-    let (view, state) = (evidence.view, evidence.view.state);
+    let view = evidence.view;
+    let state = evidence.view.state;
     all_healthy(&restart, evidence)?;
     check_spare(view)?;
     check_votes(view, &restart.remaining)?;

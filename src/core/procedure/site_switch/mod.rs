@@ -117,7 +117,8 @@ pub fn promote(view: &View<'_>, permit: Permit, config: String) -> Result<Propos
         Permit::Token(token) => {
             token::check(state, token)?;
             require_wal(view, token.end)?;
-            (handover.generation, end) = (token.generation, Some(token.end));
+            handover.generation = token.generation;
+            end = Some(token.end);
             format!(
                 "the token of {} says that the last primary stopped at {}",
                 state.describe_cluster(token.from),
@@ -195,12 +196,13 @@ fn require_silence(
         .standby_cluster
         .as_ref()
         .is_some_and(|section| section.host.is_some());
-    match has_host && waited_ms < UPSTREAM_SILENCE_MS {
-        true => Err(refusal!(
+    if has_host && waited_ms < UPSTREAM_SILENCE_MS {
+        Err(refusal!(
             NotYet,
             "could not check whether the upstream cluster has a primary. Hint: try again"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -231,7 +233,8 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
 /// Issues the token for the standby cluster that `standby_cluster.host` names.
 fn verify_standby(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     const DONE: &str = "this cluster is a standby cluster";
-    let (view, state) = (evidence.view, evidence.view.state);
+    let view = evidence.view;
+    let state = evidence.view.state;
     let leader =
         standby_leader(evidence).ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
     let has_primary =

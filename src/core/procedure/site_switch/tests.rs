@@ -14,8 +14,8 @@ fn cluster(state: &State) -> Scenario {
     scenario.wall_ms = 0;
     scenario.apply_line("primacy: a epoch=2 standby timeline=1");
     scenario.apply_line("a: holding=2 up=replica received=0/5000200 replayed=0/5000200");
-    (scenario.state.handover, scenario.state.remote_clusters) =
-        (state.handover, state.remote_clusters.clone());
+    scenario.state.handover = state.handover;
+    scenario.state.remote_clusters = state.remote_clusters.clone();
     scenario
 }
 
@@ -49,7 +49,8 @@ fn possible(own: &State, other: &State, tokens: &[SiteToken], may_consent: bool)
 fn explore(may_consent: bool) -> Vec<[State; 2]> {
     let first = [(1, ClusterRole::Primary), (2, ClusterRole::Standby)].map(|(id, role)| {
         let mut state = State::default();
-        (state.handover.id, state.handover.role) = (ClusterId(id), role);
+        state.handover.id = ClusterId(id);
+        state.handover.role = role;
         state
     });
     let last = if may_consent {
@@ -57,8 +58,9 @@ fn explore(may_consent: bool) -> Vec<[State; 2]> {
     } else {
         LAST_GENERATION
     };
-    let (mut queue, mut seen, mut split) =
-        (VecDeque::from([(first, Vec::new())]), BTreeSet::new(), Vec::new());
+    let mut queue = VecDeque::from([(first, Vec::new())]);
+    let mut seen = BTreeSet::new();
+    let mut split = Vec::new();
     while let Some((states, tokens)) = queue.pop_front() {
         let key = format!(
             "{:?}{tokens:?}",
@@ -71,8 +73,9 @@ fn explore(may_consent: bool) -> Vec<[State; 2]> {
         }
         for at in 0..2 {
             for act in possible(&states[at], &states[1 - at], &tokens, may_consent) {
-                let (mut scenario, mut states, mut tokens) =
-                    (cluster(&states[at]), states.clone(), tokens.clone());
+                let mut scenario = cluster(&states[at]);
+                let mut states = states.clone();
+                let mut tokens = tokens.clone();
                 apply_act(&mut scenario, "test", act);
                 tokens.extend(
                     scenario

@@ -15,7 +15,8 @@ pub(super) fn require_standby(state: &State) -> Result<(), Refusal> {
 /// # Errors
 /// The cluster has no right to pass on, has passed it to another cluster, or does not know where its WAL ends.
 pub fn issue(view: &View<'_>, to: ClusterId) -> Result<SiteToken, Refusal> {
-    let (state, own) = (view.state, view.state.handover);
+    let state = view.state;
+    let own = view.state.handover;
     match (own.token, state.successor(&[])) {
         (Some(token), _) if token.to == to => return Ok(token),
         (Some(token), _) => {
@@ -63,11 +64,10 @@ pub fn issue(view: &View<'_>, to: ClusterId) -> Result<SiteToken, Refusal> {
 pub(super) fn check(state: &State, token: SiteToken) -> Result<(), Refusal> {
     let own = state.handover;
     if token.to != own.id {
-        let hint = match token.from == own.id {
-            true => {
-                "to cancel the site switch, run `matriarch site decline TOKEN` there, which prints a token for this cluster"
-            }
-            false => "use it at that cluster",
+        let hint = if token.from == own.id {
+            "to cancel the site switch, run `matriarch site decline TOKEN` there, which prints a token for this cluster"
+        } else {
+            "use it at that cluster"
         };
         return Err(refusal!(
             "the token is for {}, not for this cluster (ID {}). Hint: {hint}",

@@ -245,9 +245,10 @@ pub fn duty(state: &State, local: &Local<'_>) -> Result<Option<TargetDuty>, Fail
                 ..at.ok_or_else(|| transient!("the address of {} is unknown", source.member))?
             };
             Some(
-                match own.is_some_and(|own| can_follow(own, source)) && !local.is_stranded {
-                    true => TargetDuty::Follow(source.clone(), at),
-                    false => TargetDuty::Clone(source.clone(), at),
+                if own.is_some_and(|own| can_follow(own, source)) && !local.is_stranded {
+                    TargetDuty::Follow(source.clone(), at)
+                } else {
+                    TargetDuty::Clone(source.clone(), at)
                 },
             )
         }

@@ -56,7 +56,8 @@ pub(super) fn phase(upgrade: &Upgrade) -> Phase {
 }
 
 pub(super) fn describe(upgrade: &Upgrade) -> String {
-    let (serving, target) = (upgrade.serving, upgrade.target);
+    let serving = upgrade.serving;
+    let target = upgrade.target;
     let action = if upgrade.is_cut_over() {
         "rollback"
     } else {
@@ -84,9 +85,10 @@ pub fn request(view: &View<'_>, request: &UpgradeRequest) -> Result<Proposal, Re
     }
     let (procedure, upgrade) = running(state).ok_or_else(|| refusal!("no upgrade is in progress"))?;
     // A late message must not change the targets that a cutover relies on. In place, they are made during the cutover.
-    let takes_targets = match upgrade.is_in_place() {
-        true => state.cutover().is_some(),
-        false => matches!(upgrade.phase, Prepare | Ready | Exchange),
+    let takes_targets = if upgrade.is_in_place() {
+        state.cutover().is_some()
+    } else {
+        matches!(upgrade.phase, Prepare | Ready | Exchange)
     };
     let mut next = upgrade.clone();
     let step = match request {
@@ -385,7 +387,8 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
             switchover.word()
         ));
     }
-    let (members, count) = (upgrade.standbys.clone(), standbys_needed(state, view.settings));
+    let members = upgrade.standbys.clone();
+    let count = standbys_needed(state, view.settings);
     let confirmed = members.len().min(confirmed as usize);
     if confirmed < count as usize {
         return Err(refusal!(
@@ -425,15 +428,16 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
 
 /// Ends a cutover before the point of no return. In place, the targets are valid only while the primary stays stopped.
 fn abandon(upgrade: &Upgrade, why: &str) -> Step {
-    match upgrade.is_in_place() {
-        true => fail(upgrade, why),
-        false => enter(
+    if upgrade.is_in_place() {
+        fail(upgrade, why)
+    } else {
+        enter(
             &Upgrade {
                 error: Some(why.to_owned()),
                 ..upgrade.clone()
             },
             Prepare,
-        ),
+        )
     }
 }
 
@@ -462,11 +466,12 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
     if !is_cutover {
         all_exchanged(upgrade, view)?;
     }
-    let outcome = match upgrade.is_cut_over() {
-        true => Succeeded(format!(
+    let outcome = if upgrade.is_cut_over() {
+        Succeeded(format!(
             "the cluster runs PostgreSQL {serving}. Hint: make sure that a full backup has completed since the cutover"
-        )),
-        false => Canceled(format!("the cluster stays on PostgreSQL {serving}")),
+        ))
+    } else {
+        Canceled(format!("the cluster stays on PostgreSQL {serving}"))
     };
     Ok(enter(upgrade, CleanUp(outcome)))
 }

@@ -19,8 +19,12 @@ pub(crate) const CHECKS: &[fn()] = &[
 fn three_hundred_simulations_violate_no_invariant() {
     let mut commits = 0;
     let mut gates = 0;
-    let (mut switchovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
-    let (mut scheduled, mut removals) = (0, 0);
+    let mut switchovers = 0;
+    let mut handed_over = 0;
+    let mut pauses = 0;
+    let mut given_up = 0;
+    let mut scheduled = 0;
+    let mut removals = 0;
     for seed in 1..=SEEDS {
         let simulation = simulator::run(seed, Mutation::No, false);
         assert_eq!(
@@ -56,10 +60,8 @@ fn three_hundred_simulations_violate_no_invariant() {
 
 fn the_same_seed_gives_the_same_simulation() {
     for seed in [3, 77, 1_234] {
-        let (first, second) = (
-            simulator::run(seed, Mutation::No, false),
-            simulator::run(seed, Mutation::No, false),
-        );
+        let first = simulator::run(seed, Mutation::No, false);
+        let second = simulator::run(seed, Mutation::No, false);
         let facts = |simulation: &simulator::Simulation| {
             (
                 simulation.events,

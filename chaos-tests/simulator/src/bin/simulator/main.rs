@@ -113,7 +113,11 @@ fn tried(mutation: Mutation, first: u64, runs: u64) {
 
 fn runs(simulate: impl Fn(u64) -> Simulation, first: u64, runs: u64) -> bool {
     let begun = Instant::now();
-    let (mut simulated, mut acknowledged, mut events, mut gates, mut broken) = (0, 0, 0, 0, 0);
+    let mut simulated = 0;
+    let mut acknowledged = 0;
+    let mut events = 0;
+    let mut gates = 0;
+    let mut broken = 0;
     let mut upgrades = 0;
     for seed in first..first + runs {
         let simulation = simulate(seed);
