@@ -16,7 +16,8 @@
 //! trouble?                          why this document may be out of date: no majority, no leader
 //! members[]                         name, witness, api_url, raft_addr, host?, port?, fit, unfit_reason?,
 //!                                   may_promote (true, false, or null if unknown), why_not?,
-//!                                   present (as in /cluster), seen_ms?, state?, role?, timeline?, lsn?, activity?, tenure?
+//!                                   present (as in /cluster), seen_ms?, state?, role?, timeline?, lsn?, activity?, tenure?,
+//!                                   duty_rule? (an exception to what is agreed)
 //! conditions?                       as in `GET /status`
 //! events[]                          newest last: {revision, epoch, member, rule, reason, at}
 //! ```
@@ -159,6 +160,7 @@ fn report_document((report, age_ms): (&Report, u64)) -> Value {
         "timeline": postgres.and_then(|postgres| postgres.timeline),
         "lsn": lsn.map(|lsn| lsn.to_string()),
         "activity": report.activity,
+"duty_rule": report.duty_rule,
         "tenure": match &report.epoch_claim {
             EpochClaim::None => None,
             EpochClaim::Holding { epoch } => Some(format!("is the primary (epoch {epoch})")),

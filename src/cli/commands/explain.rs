@@ -318,11 +318,15 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
         (Some(state), None) => state.to_owned(),
         (None, _) => String::new(),
     };
-    let parts = [
-        why.as_str(),
+    let rule = match text(member, "duty_rule") {
+"" => String::new(),
+name => format!("rule {name}"),
+};
+let parts = [ why.as_str(),
         &position,
         text(member, "activity"),
         text(member, "tenure"),
+&rule,
     ];
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     (may, parts.join("; "))

@@ -430,6 +430,9 @@ pub struct Report {
     /// omitted. A leader that could not confirm its leadership counts as late.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub late_responses: BTreeMap<u64, u32>,
+    /// The rule by which its duty differs from what follows from the agreed state, for people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duty_rule: Option<String>,
 }
 
 impl Report {

@@ -51,7 +51,7 @@ impl Core {
         }
     }
 
-    /// The duty that precedes all others while a restore moves this node's data.
+    /// The duty while a restore moves this node's data.
     pub(super) fn restore_duty(&self, seen: &Observation) -> Option<Duty> {
         let (required, is_moved) = (
             data_move(&seen.state, &seen.config.name)?,
@@ -76,12 +76,12 @@ impl Core {
     }
 
     /// A standby that replays the archive shows its timeline late, and may begin on one from before the agreed history.
-    pub(super) fn trust_restored(&self, owed: Duty, seen: &Observation) -> Duty {
+    pub(super) fn trust_restored(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
         let is_trusted = self.restore.catches_up_in == Some(seen.state.epoch)
             && matches!(self.data.data, Data::Present { .. });
-        match owed {
-            Duty::Rewind(primary, _) | Duty::Clone(primary, _) if is_trusted => Duty::Follow(primary),
-            owed => owed,
+        match agreed {
+            Duty::Rewind(primary, _) | Duty::Clone(primary, _) if is_trusted => Some(Duty::Follow(primary.clone())),
+_ => None,
         }
     }
 

@@ -1,24 +1,21 @@
-//! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
+//! The local inputs of this node's duty, the rules of `duty_rules.rs` on its own server, and when it must not take part at all.
 
 use super::observation::Observation;
 use super::operation::Operation;
 use super::{Core, Unfit};
 use crate::cluster::{FAILED_MS, Role, Test, TestProblem};
-use crate::decide::duty::{self, Duty, Local, Process};
+use crate::decide::duty::{Duty, Local, Process};
 use crate::decide::lease;
 
 /// Time beyond `primary_hang_timeout` in which the leader may replace a primary before it is restarted in place, ms.
 const REPLACEMENT_MS: u64 = 3_000;
 
 impl Core {
-    /// The present duty.
-    pub(super) fn decide_duty(&self, seen: &Observation) -> Duty {
-        if !seen.has_postgres() {
-            return Duty::Wait("a witness only votes".to_owned());
-        }
+    /// What `decide::duty` needs to know of this node.
+    pub(super) fn local<'a>(&'a self, seen: &'a Observation) -> Local<'a> {
         let (ledger, now) = (&self.ledger, seen.now);
         let promise = self.replication.promise;
-        let local = Local {
+        Local {
             me: &seen.config.name,
             data: &self.data.data,
             fork: self.data.fork,
@@ -39,32 +36,26 @@ impl Core {
             hands_off: self.leaves_alone(seen),
             follows_elsewhere: seen.settings.standby_cluster.is_some(),
             upstream_id: ledger.upstream_id,
-        };
-        let expelled = seen.group.expelled.as_ref();
-        if let Some(owed) = expelled.and_then(|why| duty::out_of_place(&local, why)) {
-            return owed;
         }
-        if !self.caught_up {
-            return before_the_group_is_heard(&local, seen);
-        }
-        let own = (!seen.state.pause.is_on())
-            .then(|| self.why_to_stop(seen))
-            .flatten();
-        if let Some(owed) = self.exchange_duty(seen).or_else(|| self.restore_duty(seen)) {
-            return owed;
-        }
-        match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
-            Duty::BecomePrimary { epoch, .. } if self.replication.pledge.forbids(epoch, now) => Duty::Wait(
-                "promotion is delayed: the previous primary may still be running in failsafe mode".to_owned(),
-            ),
-            Duty::Serve(epoch) if seen.state.cutover().is_some() => Duty::ChangeVersion(epoch),
-            Duty::Serve(epoch) if seen.state.is_stopping_for_restore() => Duty::StopForRestore(epoch),
-            owed => self.trust_restored(owed, seen),
+    }
+
+    /// Until the agreed state is known only the lease counts: a primary taken over from an earlier daemon may run until it expires.
+    pub(super) fn duty_before_catching_up(&self, seen: &Observation) -> Duty {
+        let has_epoch = self.server.running.is_some();
+        let is_primary = self.process(seen) == Process::Up(Some(Role::Primary));
+        if has_epoch && seen.now >= lease::stop_at(seen.lease.until) {
+            Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned())
+        } else if has_epoch && self.ledger.demotion.is_some() {
+            Duty::Fence("an operator has demoted this cluster".to_owned())
+        } else if !has_epoch && is_primary && !self.hosts_guest(seen) {
+            Duty::Fence("it is running as a primary, but this member was not elected".to_owned())
+        } else {
+            Duty::Wait("waiting for contact with the Raft group".to_owned())
         }
     }
 
     /// What follows from data that the cluster no longer uses, while its target instance may have the right one.
-    fn exchange_duty(&self, seen: &Observation) -> Option<Duty> {
+    pub(super) fn exchange_duty(&self, seen: &Observation) -> Option<Duty> {
         let (found, agreed) = (self.data.system_id()?, seen.state.system_id?);
         if !seen.state.is_superseded(found) {
             return None;
@@ -102,7 +93,8 @@ impl Core {
     }
 
     /// Why this node's server must stop, although it is a standby or has its lease.
-    fn why_to_stop(&self, seen: &Observation) -> Option<String> {
+    pub(super) fn why_to_stop(&self, seen: &Observation) -> Option<String> {
+if seen.state.pause.is_on() { return None; }
         let tests = &self.tests.results;
         // A server that does not work cannot shut down cleanly either.
         let running = self
@@ -188,18 +180,6 @@ impl Core {
             .foreign
             .clone()
             .filter(|_| self.ledger.system_id.is_none())
-    }
-}
-
-/// Before the group is heard only the lease counts: a primary taken over from an earlier daemon may run until it expires.
-fn before_the_group_is_heard(local: &Local<'_>, seen: &Observation) -> Duty {
-    let is_over = local.running.is_some() && seen.now >= lease::stop_at(seen.lease.until);
-    let is_stray =
-        local.running.is_none() && local.process == Process::Up(Some(Role::Primary)) && !local.guest;
-    match (is_over, is_stray) {
-        (true, _) => Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned()),
-        (_, true) => Duty::Fence("it is running as a primary, but this member was not elected".to_owned()),
-        _ => Duty::Wait("waiting for contact with the Raft group".to_owned()),
     }
 }
 

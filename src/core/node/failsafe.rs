@@ -4,6 +4,7 @@
 use super::Core;
 use super::observation::Observation;
 use crate::cluster::{Epoch, Lsn, MemberName, Moment, Refusal, RequestResult, ResultCode, refusal};
+use crate::decide::duty::Duty;
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
@@ -94,6 +95,13 @@ impl Core {
         let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
         self.replication.pledge = FailsafePromise { epoch, until };
         Ok(RequestResult::text(ResultCode::Done, "Accepted"))
+    }
+
+    /// Delays a promotion while the promise to the previous primary lasts.
+    pub(super) fn await_failsafe_promise(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+        let Duty::BecomePrimary { epoch, .. } = agreed else { return None; };
+        let why = "promotion is delayed: the previous primary may still be running in failsafe mode";
+        self.replication.pledge.forbids(*epoch, seen.now).then(|| Duty::Wait(why.to_owned()))
     }
 
     /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.

@@ -5,7 +5,7 @@
 //!
 //!   hear     the event changes what is remembered
 //!   take_in  so does what is seen: server, standby, read_back, health, primary
-//!   judge    the duty, from the agreed state and this node's own situation (`decide::duty`)
+//!   judge    the duty, from the agreed state and this node's own situation (`duty_rules.rs`)
 //!   next     the operations to begin towards it (pure)
 //!   begin    ledger, then the guard's deadline, then PostgreSQL
 //!   report   what the leader and the other nodes learn
@@ -21,6 +21,7 @@ mod callbacks;
 mod cutover;
 mod data;
 mod duty;
+mod duty_rules;
 mod failsafe;
 mod finish;
 mod guard_pulse;
@@ -126,6 +127,8 @@ pub struct Core {
     under_way: RunningOperations,
     retries: Retries,
     duty: Duty,
+/// The name of the rule that decided it.
+duty_rule: &'static str,
     /// Whether this node has applied everything that the leader had applied when it first answered.
     caught_up: bool,
     /// Set once the daemon was told to stop: since when PostgreSQL is down.
@@ -238,7 +241,8 @@ impl Core {
             under_way: RunningOperations::default(),
             retries: Retries::default(),
             duty: Duty::Wait("starting".to_owned()),
-            caught_up: false,
+            duty_rule: duty_rules::AGREED,
+caught_up: false,
             leaving: None,
             told: LastPublished {
                 report,
@@ -345,9 +349,8 @@ impl Core {
         self.cancel_sourceless_reinit(seen);
         self.watch_rebuild(seen);
         self.watch_other_clusters(seen);
-        let owed = self.restrict_by_other_clusters(self.decide_duty(seen), seen);
-        let owed = self.restrict_by_wal(owed, seen);
-        self.duty = self.rewind_to_upstream(owed, seen);
+        (self.duty_rule, self.duty) = self.decide_duty(seen);
+        self.watch_upstream_rewind(seen);
         self.watch_restarts(seen);
         if self.why_to_restart(seen).is_some() {
             self.server.restarts_in_place = self.server.running;

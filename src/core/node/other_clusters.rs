@@ -34,30 +34,25 @@ impl Core {
         }
     }
 
-    /// The duty that other clusters leave of `owed`.
-    pub(super) fn restrict_by_other_clusters(&self, owed: Duty, seen: &Observation) -> Duty {
+    /// Keeps this node from being primary once its cluster must become a standby cluster.
+    pub(super) fn yield_to_other_cluster(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
         let must_yield = self.ledger.demotion.is_some() || seen.state.successor(&seen.survey.known).is_some();
-        let was_down = self
-            .primary_seen_at
-            .is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
-        match owed {
+        match agreed {
             // A pause or failsafe mode keeps a primary running although the demotion cannot be committed.
-            Duty::Serve(epoch) if must_yield => Duty::Demote(epoch),
-            Duty::Wait(_)
-                if !self.caught_up && self.ledger.demotion.is_some() && self.server.running.is_some() =>
-            {
-                Duty::Fence("an operator has demoted this cluster".to_owned())
-            }
+            Duty::Serve(epoch) if must_yield => Some(Duty::Demote(*epoch)),
             Duty::BecomePrimary { .. } if must_yield => {
-                Duty::Wait("this cluster is being demoted to a standby cluster".to_owned())
+                Some(Duty::Wait("this cluster is being demoted to a standby cluster".to_owned()))
             }
-            Duty::BecomePrimary { epoch, .. }
-                if was_down && !seen.state.remote_clusters.is_empty() && seen.survey.epoch != epoch =>
-            {
-                Duty::Wait("checking whether a standby cluster has been promoted".to_owned())
-            }
-            owed => owed,
+            _ => None,
         }
+    }
+
+    /// After an outage, delays a new primary until the other clusters have been polled in its epoch.
+    pub(super) fn await_poll_of_other_clusters(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+        let Duty::BecomePrimary { epoch, .. } = agreed else { return None; };
+        let was_down = self.primary_seen_at.is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
+        (was_down && !seen.state.remote_clusters.is_empty() && seen.survey.epoch != *epoch)
+            .then(|| Duty::Wait("checking whether a standby cluster has been promoted".to_owned()))
     }
 
     /// The part of the report that concerns other clusters.

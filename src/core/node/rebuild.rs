@@ -120,30 +120,35 @@ impl Core {
 
     /// Replaces a standby leader's duty to follow by a rewind, where that needs no consent. As in any rebuild it keeps the lead, and the
     /// other members keep their data until it follows again.
-    pub(super) fn rewind_to_upstream(&mut self, owed: Duty, seen: &Observation) -> Duty {
-        let (Duty::Follow(me), Some(_)) = (&owed, seen.elsewhere()) else {
-            return owed;
+    pub(super) fn rewind_to_upstream(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+        let (Duty::Follow(me), Some(_)) = (agreed, seen.elsewhere()) else {
+            return None;
         };
         if let Some(Operation::Rewind { why, .. }) = self.under_way.main() {
-            return Duty::Rewind(me.clone(), why.clone());
+            return Some(Duty::Rewind(me.clone(), why.clone()));
         }
         let is_ready = seen
             .remote()
             .is_some_and(|remote| remote.is_reachable && remote.rewind != RewindSource::NotYet);
-        if let Some((why, true)) = self
-            .upstream_divergence(seen)
-            .filter(|_| is_ready && !self.leaves_alone(seen))
-        {
-            self.requests.rebuilds = true;
-            return Duty::Rewind(
-                me.clone(),
-                format!("{why}; the upstream cluster never acknowledged that WAL"),
-            );
+        let (why, is_unacknowledged) = self.upstream_divergence(seen)?;
+        (is_unacknowledged && is_ready && !self.leaves_alone(seen)).then(|| {
+            let why = format!("{why}; the upstream cluster never acknowledged that WAL");
+            Duty::Rewind(me.clone(), why)
+        })
+    }
+
+    /// Begins a rebuild when a standby leader's duty is to rewind, and withdraws it if that duty ends before the data was changed.
+    pub(super) fn watch_upstream_rewind(&mut self, seen: &Observation) {
+        if seen.elsewhere().is_none() {
+            return;
         }
-        if self.under_way.is_idle() && matches!(self.process(seen), Process::Up(Some(_))) {
-            self.requests.rebuilds &= self.ledger.rebuilds;
+        let is_rewinding = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
+        let is_running = self.under_way.is_idle() && matches!(self.process(seen), Process::Up(Some(_)));
+        match self.duty {
+            Duty::Rewind(..) if !is_rewinding => self.requests.rebuilds = true,
+            Duty::Follow(_) if is_running => self.requests.rebuilds &= self.ledger.rebuilds,
+            _ => {}
         }
-        owed
     }
 
     /// How far the rebuild of a standby cluster has come, on its leader.

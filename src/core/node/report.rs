@@ -1,6 +1,7 @@
 //! Builds this node's report.
 
 use super::Core;
+use super::duty_rules::AGREED;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{
@@ -108,6 +109,7 @@ impl Core {
             unpromotable: unpromotable.map(|why| self.with_start_error(seen, why)),
             is_full_of_wal: self.health.is_full_of_wal,
             activity: self.activity(seen),
+duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_rule.to_owned()),
             empty: self.data.is_empty(&self.ledger) && !awaits_restore(seen, offer.as_ref()),
             offer,
             serves: self.accepts_clients(seen),

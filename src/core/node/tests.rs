@@ -700,3 +700,24 @@ fn no_two_copies_have_the_same_identity() {
         assert!(copies.insert(bench.core.new_copy(&bench.seen)));
     }
 }
+
+#[test]
+fn the_duty_rule_table_matches_the_recorded_one() {
+    let mut text = String::new();
+    for rule in duty_rules::DUTY_RULES {
+        writeln!(text, "{:<20} {}", rule.name, rule.description).unwrap();
+    }
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    recorded(&dir.join("decide/testdata/duty_rules.txt"), &text);
+}
+
+#[test]
+fn the_report_names_a_rule_only_if_it_is_an_exception() {
+    let mut bench = Fixture::new();
+    bench.unheard = true;
+    bench.step(Event::Observe);
+    assert_eq!(bench.core.told.report.duty_rule.as_deref(), Some("catching-up"));
+    bench.unheard = false;
+    bench.step(Event::Observe);
+    assert_eq!(bench.core.told.report.duty_rule, None);
+}

@@ -157,29 +157,22 @@ impl Core {
         }
     }
 
-    /// The duty that the status of this copy leaves of `owed`.
-    pub(super) fn restrict_by_wal(&self, owed: Duty, seen: &Observation) -> Duty {
-        let uses_data = matches!(
-            owed,
-            Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
-        );
-        let is_down = self.process(seen) == Process::Down;
-        // A running server is not stopped: the WAL with which it would recover may have been overwritten.
-        if let Some(why) = self.divergence()
-            && (uses_data || matches!(owed, Duty::Promise(_)))
-        {
-            return Duty::Wait(why);
-        }
+    /// Leaves a diverged copy as it is. A running server is not stopped: the WAL with which it would recover may have been
+    /// overwritten.
+    pub(super) fn keep_diverged(&self, agreed: &Duty) -> Option<Duty> {
+        let why = self.divergence()?;
+        (uses_data(agreed) || matches!(agreed, Duty::Promise(_))).then_some(Duty::Wait(why))
+    }
+
+    /// Leaves a stopped copy as it is until the leader has compared its WAL.
+    pub(super) fn await_wal_check(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
         let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
         // Data from before a major upgrade cannot be compared.
         let is_comparable = self.data.system_id() == seen.state.system_id;
-        if is_unchecked && is_comparable && uses_data && is_down && self.wal_end(seen).is_some() {
-            return Duty::Wait(
-                "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence"
-                    .to_owned(),
-            );
-        }
-        owed
+        let is_down = self.process(seen) == Process::Down;
+        let why = "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence";
+        (is_unchecked && is_comparable && uses_data(agreed) && is_down && self.wal_end(seen).is_some())
+            .then(|| Duty::Wait(why.to_owned()))
     }
 
     /// Why this copy is kept for an operator, if it is.
@@ -320,6 +313,11 @@ impl Core {
             && self.data.is_damaged
             && readable.is_some_and(|(end, replayed)| end.lsn <= replayed)
     }
+}
+
+/// Whether this duty runs a standby on the data, or replaces the data.
+fn uses_data(duty: &Duty) -> bool {
+    matches!(duty, Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..))
 }
 
 /// Whether replay waits because of a pause, a delay or a query.
