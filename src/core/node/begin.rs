@@ -6,11 +6,12 @@
 
 use super::Core;
 use super::action::Action;
-use super::data::DataDirStatus;
+use super::data::{DataCopy, DataDirStatus};
 use super::next::Step;
 use super::observation::Observation;
 use super::operation::Kind;
 use super::operation::{Before, DesiredConfig, Operation, Running, Slot, Stop};
+use super::role::LocalRole;
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
 use crate::decide::duty::Data;
@@ -25,7 +26,7 @@ impl Core {
     /// Takes a step.
     pub(super) fn take_step(&mut self, step: Step, seen: &Observation) {
         match step {
-            Step::Begin(Operation::StartStandby(_)) if self.restore.cannot_catch_up() => {
+            Step::Begin(Operation::StartStandby(_)) if self.copy.cannot_catch_up() => {
                 self.data.data = Data::Broken(
                     "PostgreSQL has repeatedly exited while it replayed the WAL archive".to_owned(),
                 );
@@ -38,7 +39,7 @@ impl Core {
             }
             Step::AbandonEpoch(epoch) => {
                 self.record(|facts| facts.used = epoch);
-                self.server.begin(epoch);
+                self.begin_epoch(epoch);
                 self.server.trouble = Some(format!(
                     "was stopped, because it was not running as the elected primary (epoch {epoch})"
                 ));
@@ -59,7 +60,7 @@ impl Core {
         if super::target::uses_target(&operation) {
             self.release_target();
         }
-        self.standby.stall.begun(&operation, now);
+        self.stall.begun(&operation, now);
         match &operation {
             Operation::Inspect { .. }
             | Operation::ReadEnd { .. }
@@ -83,7 +84,7 @@ impl Core {
             Operation::Promote { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Promotion, wanted),
             Operation::ArchiveRemaining(_) => {}
             Operation::StartStandby(wanted) => {
-                self.restore.starts = self.restore.starts.saturating_add(1);
+                self.copy.starts = self.copy.starts.saturating_add(1);
                 self.actions.push(Action::Disarm);
                 self.replication.configured = Some(wanted.clone());
             }
@@ -144,7 +145,7 @@ impl Core {
                 self.actions
                     .warn(format!("stopping PostgreSQL immediately: {why}"));
                 self.callbacks.expect_stop(false);
-                self.server.killed_at.get_or_insert(now);
+                self.role.killed(now);
                 self.server.trouble = Some(format!("was stopped because {why}"));
             }
             Operation::Stop(stop) => self.begin_stop(stop, seen),
@@ -165,7 +166,7 @@ impl Core {
                 self.actions
                     .info("starting the cutover to the other major version; clients must wait");
                 self.server.trouble = Some("was stopped for the upgrade".to_owned());
-                self.server.restarts_in_place = self.server.running;
+                self.server.restarts_in_place = self.role.epoch();
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
@@ -216,11 +217,17 @@ impl Core {
         });
     }
 
+    fn begin_epoch(&mut self, epoch: Epoch) {
+        self.role = LocalRole::new(Some(epoch));
+        self.server.trouble = None;
+        self.server.ended = None;
+    }
+
     /// Begins an epoch as primary: first the ledger, then the guard's deadline, then PostgreSQL.
     fn use_epoch(&mut self, epoch: Epoch, origin: Origin, wanted: &DesiredConfig) {
         self.record(|facts| facts.used = epoch);
         self.actions.push(Action::Arm(epoch));
-        self.server.begin(epoch);
+        self.begin_epoch(epoch);
         let up = origin == Origin::Promotion;
         self.replication.configure_first(wanted.clone(), up);
         // The server's slots may have been dropped while it was a standby, or never created.
@@ -238,18 +245,13 @@ impl Core {
     /// The new copy gets its identity first: what the old one has acknowledged must not be expected of it, even if the
     /// operation is interrupted.
     pub(super) fn replace_data(&mut self, doing: DataOperation, copy: Incarnation) {
-        (self.restore.catches_up_in, self.restore.starts) = (None, 0);
+        self.copy = DataCopy::default();
         self.replication.promise = None;
-        self.wal.diverged = false;
-        let rebuild = (
-            self.requests.rebuilds,
-            self.requests.upstream_id,
-            self.requests.keeps_old,
-        );
+        let reinit = self.reinit;
         self.record(|facts| {
             (facts.doing, facts.exchanging) = (Some(doing), None);
             (facts.incarnation, facts.found_data) = (Some(copy), false);
-            (facts.rebuilds, facts.upstream_id, facts.keeps_old) = rebuild;
+            reinit.record(facts);
         });
     }
 

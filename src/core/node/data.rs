@@ -1,11 +1,47 @@
 //! The state of the data directory, and the handling of data that an interrupted operation has left.
 
-use crate::cluster::{Fork, Lsn, Moment, Timeline, WalEnd};
+use crate::cluster::{Epoch, Fork, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::node::ledger::{DataOperation, Facts};
 use crate::postgres::DataDir;
 
-/// The data directory as last read.
+/// How often a standby is started with data that must first replay the archive.
+const MOST_STARTS: u32 = 3;
+
+/// What is known of one copy of the data, and cannot be read from it. It is replaced as a whole when a clone or a rewind begins,
+/// and when a restore has moved the data.
+#[derive(Debug, Default)]
+pub(super) struct DataCopy {
+    /// Whether it has WAL that the primary lacks.
+    pub(super) is_diverged: bool,
+    /// The epoch in which it was restored from the repository, until it streams. Such data lies on the cluster's history.
+    pub(super) catches_up_in: Option<Epoch>,
+    /// Whether it was rewound after a restore, and has not streamed since. It begins with WAL that only the archive has.
+    pub(super) is_rewound: bool,
+    /// How often a standby was started on it.
+    pub(super) starts: u32,
+}
+
+impl DataCopy {
+    /// Whether it has never streamed, and must first replay the archive.
+    pub(super) fn needs_archive(&self) -> bool {
+        self.catches_up_in.is_some() || self.is_rewound
+    }
+
+    /// Whether it keeps failing on its way through the archive. PostgreSQL cannot replay a restore's change of timeline in hot
+    /// standby if a transaction was prepared just before. The next method of cloning does not need that WAL.
+    pub(super) fn cannot_catch_up(&self) -> bool {
+        self.needs_archive() && self.starts >= MOST_STARTS
+    }
+
+    /// Records that it streams from the primary.
+    pub(super) fn streams(&mut self) {
+        self.catches_up_in = None;
+        self.is_rewound = false;
+    }
+}
+
+/// The data directory as last read. It is replaced as a whole when the directory must be inspected again.
 #[derive(Debug, Default)]
 pub(super) struct DataDirStatus {
     /// The part from which a duty is decided.

@@ -28,7 +28,7 @@ impl Core {
                 promise.is_some_and(|promise| promise.epoch == ledger.promised),
             ),
             used: ledger.used,
-            running: self.server.running,
+            running: self.role.epoch(),
             lease_epoch: seen.lease.epoch,
             lease_until: seen.lease.until,
             guest: self.hosts_guest(seen),
@@ -41,7 +41,7 @@ impl Core {
 
     /// Until the agreed state is known only the lease counts: a primary taken over from an earlier daemon may run until it expires.
     pub(super) fn duty_before_catching_up(&self, seen: &Observation) -> Duty {
-        let has_epoch = self.server.running.is_some();
+        let has_epoch = self.role.epoch().is_some();
         let is_primary = self.process(seen) == Process::Up(Some(Role::Primary));
         if has_epoch && seen.now >= lease::stop_at(seen.lease.until) {
             Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned())
@@ -89,17 +89,19 @@ impl Core {
         let is_common = seen
             .others()
             .any(|other| other.failure(&[problem.test], FAILED_MS).is_some());
-        (is_local || self.server.is_primary() && !problem.is_error && !is_common).then_some(problem)
+        (is_local || self.role.is_verified_primary() && !problem.is_error && !is_common).then_some(problem)
     }
 
     /// Why this node's server must stop, although it is a standby or has its lease.
     pub(super) fn why_to_stop(&self, seen: &Observation) -> Option<String> {
-if seen.state.pause.is_on() { return None; }
+        if seen.state.pause.is_on() {
+            return None;
+        }
         let tests = &self.tests.results;
         // A server that does not work cannot shut down cleanly either.
         let running = self
-            .server
-            .running
+            .role
+            .epoch()
             .and_then(|epoch| seen.state.switchover.as_ref()?.of(epoch));
         let is_replaced =
             running.is_some() && seen.state.switchover.as_ref().is_some_and(|asked| asked.failover);
@@ -114,17 +116,17 @@ if seen.state.pause.is_on() { return None; }
             .failure(&[Test::DataDisk], u64::MAX)
             .map(|problem| problem.detail.clone());
         let error = self.health.lasting_fault().map(ToString::to_string).or(error);
-        if error.is_some() && seen.has_successor() && self.server.is_primary() {
+        if error.is_some() && seen.has_successor() && self.role.is_verified_primary() {
             return error;
         }
         let unwatched = seen.server.unwatched.clone();
-        unwatched.filter(|_| self.server.promoted_in.is_some())
+        unwatched.filter(|_| self.role.is_verified_primary())
     }
 
     /// Whether a node without a place in its group still has to stop its standby before the daemon ends.
     pub(super) fn is_withdrawing(&self, seen: &Observation) -> bool {
         let process = self.process(seen);
-        let is_primary = self.server.running.is_some() || process == Process::Up(Some(Role::Primary));
+        let is_primary = self.role.epoch().is_some() || process == Process::Up(Some(Role::Primary));
         let is_over = process == Process::Down && self.under_way.is_idle();
         let stays = is_primary || is_over || self.hosts_guest(seen);
         seen.group.expelled.is_some() && seen.has_postgres() && !stays
@@ -135,7 +137,7 @@ if seen.state.pause.is_on() { return None; }
     pub(super) fn may_take_part(&self, seen: &Observation) -> Result<(), Unfit> {
         let (me, state) = (&seen.config.name, &seen.state);
         if let Some(other) = &seen.answer.duplicate_of
-            && self.server.running.is_none()
+            && self.role.epoch().is_none()
         {
             return Err(Unfit::Misplaced(format!(
                 "Can't start; there is already a node named '{me}' running at {other}. Hint: set a unique name in the node file"

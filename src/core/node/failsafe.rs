@@ -11,7 +11,7 @@ use crate::decide::lease;
 const HEARD_MS: u64 = 600;
 
 /// The promise given last.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FailsafePromise {
     /// The primary's epoch; zero if an earlier run of the daemon gave it.
     epoch: Epoch,
@@ -57,7 +57,7 @@ impl Core {
         if !seen.settings.failsafe_mode {
             return Err(refusal!(PeerFailed, "failsafe_mode is off"));
         }
-        if self.server.running.is_some() {
+        if self.role.epoch().is_some() {
             return Err(refusal!(Failed, "Running as a leader"));
         }
         if held != Some((&MemberName::from(primary), epoch)) {
@@ -87,21 +87,25 @@ impl Core {
                 facts.kept = Some((epoch, position));
             });
         }
-        if !self.replication.pledge.is_for(epoch, now) {
+        if !self.pledge.is_for(epoch, now) {
             self.actions.info(format!(
                 "no Raft voter is reachable; failsafe mode keeps {primary} as the primary"
             ));
         }
-        let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
-        self.replication.pledge = FailsafePromise { epoch, until };
+        let until = lease::move_at(now, None, ttl_ms).max(self.pledge.until);
+        self.pledge = FailsafePromise { epoch, until };
         Ok(RequestResult::text(ResultCode::Done, "Accepted"))
     }
 
     /// Delays a promotion while the promise to the previous primary lasts.
     pub(super) fn await_failsafe_promise(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
-        let Duty::BecomePrimary { epoch, .. } = agreed else { return None; };
+        let Duty::BecomePrimary { epoch, .. } = agreed else {
+            return None;
+        };
         let why = "promotion is delayed: the previous primary may still be running in failsafe mode";
-        self.replication.pledge.forbids(*epoch, seen.now).then(|| Duty::Wait(why.to_owned()))
+        self.pledge
+            .forbids(*epoch, seen.now)
+            .then(|| Duty::Wait(why.to_owned()))
     }
 
     /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
@@ -116,7 +120,7 @@ impl Core {
 
     /// Forgets a promise that has run out.
     pub(super) fn watch_pledge(&mut self, now: Moment) {
-        if self.ledger.pledged_ms > 0 && now >= self.replication.pledge.until {
+        if self.ledger.pledged_ms > 0 && now >= self.pledge.until {
             self.record(|facts| facts.pledged_ms = 0);
         }
     }

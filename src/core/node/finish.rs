@@ -5,6 +5,7 @@ use super::action::{Action, Unfit};
 use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Kind, Operation, OperationResult};
+use super::role::LocalRole;
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Failure, Fork};
 use crate::decide::duty::Data;
@@ -57,7 +58,7 @@ impl Core {
                 self.data.inspected(found, founding, &self.ledger);
                 if let Some(why) = self.data.foreign.clone() {
                     // No reinitialization replaces files that are not ours. Data of another version may need other programs.
-                    self.requests.fresh_copy = false;
+                    self.reinit.is_pending = false;
                     self.actions.push(Action::FindBinaries);
                     return self.on_unavailable(why, seen);
                 }
@@ -100,7 +101,7 @@ impl Core {
                 self.health.spared.failed(why, seen.now);
                 self.data.data = Data::Unknown;
                 // Its WAL may be damaged: it is read again from the checkpoint, and compared with every standby's.
-                (self.standby.last_location, self.wal.saw_primary) = (None, false);
+                (self.wal.last_location, self.wal.saw_primary) = (None, false);
             }
             OperationResult::Promised(promise) => {
                 // If a newer promise was made meanwhile, this one is void.
@@ -123,7 +124,7 @@ impl Core {
                 self.on_success(operation, seen);
             }
             OperationResult::RestoredBackup => {
-                self.restore.catches_up_in = Some(seen.state.epoch).filter(|_| matches!(operation, Operation::Clone { from, .. } if from.repository == seen.state.timeline()));
+                self.copy.catches_up_in = Some(seen.state.epoch).filter(|_| matches!(operation, Operation::Clone { from, .. } if from.repository == seen.state.timeline()));
                 self.on_success(operation, seen);
             }
             OperationResult::Succeeded | OperationResult::Target(_) => self.on_success(operation, seen),
@@ -194,7 +195,12 @@ impl Core {
             self.health.spared.failed(why.clone(), seen.now);
             return self.begin(Operation::Fence(why), seen);
         }
-        self.server.promoted_in = Some(epoch);
+        if let Some(primary) = self.role.in_epoch(epoch) {
+            primary.is_verified = true;
+            // Only a promotion, which may have preceded a restart of the daemon, defers the first checkpoint.
+            primary.is_checkpointed =
+                !matches!(operation, Operation::Promote { .. } | Operation::Resume { .. });
+        }
         if matches!(operation, Operation::Resume { .. }) {
             self.record(|facts| facts.guest = false);
             self.read_back.taken_over();
@@ -204,10 +210,6 @@ impl Core {
             return;
         }
         self.health.spared.succeeded();
-        let is_promotion = matches!(operation, Operation::Promote { .. });
-        if !is_promotion {
-            self.server.checkpointed = Some(epoch);
-        }
         if matches!(operation, Operation::Bootstrap { .. } | Operation::Adopt { .. }) {
             self.data.data = Data::Unknown;
             let copy = self.ledger.incarnation.unwrap_or_else(|| self.new_copy(seen));
@@ -218,7 +220,7 @@ impl Core {
         }
         // The probe must see the new role now, not after its interval: clients wait for it.
         self.actions.push(Action::Probe);
-        if is_promotion {
+        if matches!(operation, Operation::Promote { .. }) {
             self.actions
                 .info("promoted self to leader by acquiring session lock");
         }
@@ -233,16 +235,24 @@ impl Core {
         let until = seen.now.plus(spared_ms);
         self.health.spared.declined(why.clone(), until);
         self.server.trouble = Some(why.clone());
-        self.server.running = None;
         self.actions.push(Action::Disarm);
-        self.server.ended = Some((epoch, why));
+        self.end_epoch(epoch, why);
     }
 
     fn on_success(&mut self, operation: &Operation, seen: &Observation) {
         match operation {
-            Operation::ArchiveRemaining(_) => self.server.has_archived_remaining = true,
+            Operation::ArchiveRemaining(_) => {
+                if let LocalRole::NotPrimary {
+                    has_archived_remaining,
+                } = &mut self.role
+                {
+                    *has_archived_remaining = true;
+                }
+            }
             Operation::MaintainPrimary { work, .. } => {
-                self.server.checkpointed = self.server.running;
+                if let Some(primary) = self.role.primary_mut() {
+                    primary.is_checkpointed = true;
+                }
                 self.forget_dismissed(work.as_deref());
             }
             Operation::SyncStandbySlots(work) => self.forget_dismissed(Some(work)),
@@ -270,7 +280,10 @@ impl Core {
                     self.replication
                         .proved(*synced, &seen.state, self.under_way.is_idle());
                 }
-                if self.replication.barrier.replace(synced.epoch) != Some(synced.epoch) {
+                if let Some(primary) = self.role.in_epoch(synced.epoch)
+                    && !primary.has_barrier
+                {
+                    primary.has_barrier = true;
                     self.actions.info(format!(
                         "primary (epoch {}): synchronous standbys caught up; accepting connections",
                         synced.epoch
@@ -278,7 +291,7 @@ impl Core {
                 }
             }
             Operation::Rewind { .. } | Operation::Clone { .. } => {
-                self.restore.is_rewound = matches!(operation, Operation::Rewind { .. })
+                self.copy.is_rewound = matches!(operation, Operation::Rewind { .. })
                     && self
                         .data
                         .timeline
@@ -298,8 +311,8 @@ impl Core {
                         self.retries.postpone(Kind::Clone, seen.now.plus(pause_ms));
                     }
                     self.retries.clones = self.retries.clones.saturating_add(1);
-                    self.requests.from_leader = false;
-                    if std::mem::take(&mut self.requests.fresh_copy) {
+                    self.reinit.from_leader = false;
+                    if std::mem::take(&mut self.reinit.is_pending) {
                         self.finish_in_pause();
                     }
                 }
@@ -331,7 +344,7 @@ impl Core {
             }
             Operation::Clone { .. } => self.retries.clones = self.retries.clones.saturating_add(1),
             Operation::Resume { .. } => self.begin(Operation::Fence(why), seen),
-            Operation::Stop(_) => self.server.killed_at = self.server.killed_at.or(Some(seen.now)),
+            Operation::Stop(_) => self.role.killed(seen.now),
             // Only a person can make room for the database cluster.
             Operation::Clear => self.actions.push(Action::Exit(Err(Unfit::Misplaced(why)))),
             Operation::Rewind { .. } if seen.effective.remove_on_rewind_failure != Some(false) => {

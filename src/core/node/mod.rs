@@ -4,7 +4,7 @@
 //!   Event + Seen --> Core::step --> Vec<Action>
 //!
 //!   hear     the event changes what is remembered
-//!   take_in  so does what is seen: server, standby, read_back, health, primary
+//!   take_in  so does what is seen: server, postmaster, read_back, health, primary
 //!   judge    the duty, from the agreed state and this node's own situation (`duty_rules.rs`)
 //!   next     the operations to begin towards it (pure)
 //!   begin    ledger, then the guard's deadline, then PostgreSQL
@@ -13,6 +13,18 @@
 //!
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
 //! is seen and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
+//!
+//! State is grouped by what it belongs to, and a group is replaced as a whole when its subject changes. Put a new field into the
+//! group with the shortest life that fits, so that nothing has to reset it.
+//!
+//! | lasts as long as | type | replaced when |
+//! |---|---|---|
+//! | the node | `Facts` | never; it is on disk |
+//! | the daemon | the other fields of [`Core`] | the daemon starts |
+//! | a copy of the data | `DataCopy` | a clone or a rewind begins, or a restore has moved the data |
+//! | an inspection of that copy | `DataDirStatus` | the directory may have changed |
+//! | a postmaster | `Postmaster` | another one runs |
+//! | a role in an epoch | `LocalRole` | an epoch begins or ends on this node |
 
 mod action;
 pub mod answer;
@@ -36,18 +48,20 @@ mod operator;
 mod other_clusters;
 mod pause;
 mod pgbouncer;
+mod postmaster;
 mod primary;
 mod read_back;
 mod rebuild;
+mod reinit;
 mod replication;
 mod report;
 mod requests;
 mod restore;
+mod role;
 mod self_tests;
 mod server;
 mod slots;
 mod stall;
-mod standby;
 mod status_messages;
 mod target;
 #[cfg(test)]
@@ -69,28 +83,31 @@ pub use self_tests::{Check, CheckResult};
 pub use slots::{LogicalSlots, SlotWork};
 
 use crate::cluster::{
-    Epoch, FAILED_MS, Failure, Incarnation, Moment, Origin, Report, SelfTests, SyncMode, Test, TestProblem,
-    WalEnd,
+    DataMove, Epoch, FAILED_MS, Failure, Incarnation, Moment, Origin, Report, SelfTests, SyncMode, Test,
+    TestProblem, WalEnd,
 };
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
 use crate::guard::Exit;
 use crate::postgres::ServerStatus;
 use callbacks::{Callback, Callbacks};
-use data::DataDirStatus;
+use data::{DataCopy, DataDirStatus};
 use failsafe::FailsafePromise;
 use guard_pulse::GuardPulse;
 use health::Health;
 use ledger::Facts;
 use operation::{Kind, RunningOperations};
+use postmaster::Postmaster;
 use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
+use reinit::ReinitRequest;
 use replication::Replication;
 use requests::Requests;
+use role::LocalRole;
 use self_tests::SelfTester;
 use server::{PostmasterEnd, Server};
 use slots::SlotKeeper;
-use standby::Standby;
+use stall::Stall;
 use status_messages::Lines;
 use std::collections::BTreeMap;
 use tracing::Level;
@@ -103,39 +120,65 @@ const FAREWELL_MS: u64 = 1_000;
 /// What one node remembers, and the decisions that it makes.
 #[derive(Debug)]
 pub struct Core {
-    /// Random number that identifies this run of the daemon.
-    run: u64,
     /// Facts that survive a restart.
     ledger: Facts,
-    server: Server,
+
+    // Replaced as a whole when their subject changes.
+    copy: DataCopy,
     data: DataDirStatus,
-    standby: Standby,
+    postmaster: Postmaster,
+    role: LocalRole,
+
+    // This run of the daemon.
+    /// Random number that identifies it.
+    run: u64,
+    /// Whether this node has applied everything that the leader had applied when it first answered.
+    caught_up: bool,
+    /// Set once the daemon was told to stop.
+    shutdown: Option<Shutdown>,
+
+    // What it has observed and done on this machine, across postmasters and epochs.
+    server: Server,
+    stall: Stall,
     wal: wal_check::WalWatch,
     replication: Replication,
     read_back: ReadBack,
-    requests: Requests,
+    slots: SlotKeeper,
     health: Health,
     tests: SelfTester,
+    pulse: GuardPulse,
+    callbacks: Callbacks,
+
+    // The primary, if it is another node.
     primary: PrimaryWatch,
     /// When a primary of this cluster was last known to run.
     primary_seen_at: Option<Moment>,
-    slots: SlotKeeper,
-    restore: cutover::RestoreStatus,
+    /// The promise to a primary that no voter answers.
+    pledge: FailsafePromise,
+
+    // Operators' requests and procedures.
+    requests: Requests,
+    reinit: ReinitRequest,
     target: target::TargetStatus,
-    callbacks: Callbacks,
-    pulse: GuardPulse,
+    /// The move of a restore that this node has completed, while that is still required.
+    completed_move: Option<DataMove>,
+
+    // The decision, and what is done about it.
+    duty: Duty,
+    /// The name of the rule that decided it.
+    duty_rule: &'static str,
     under_way: RunningOperations,
     retries: Retries,
-    duty: Duty,
-/// The name of the rule that decided it.
-duty_rule: &'static str,
-    /// Whether this node has applied everything that the leader had applied when it first answered.
-    caught_up: bool,
-    /// Set once the daemon was told to stop: since when PostgreSQL is down.
-    leaving: Option<Option<Moment>>,
     told: LastPublished,
     /// The actions of the present step.
     actions: Actions,
+}
+
+/// The shutdown of the daemon.
+#[derive(Debug, Default)]
+struct Shutdown {
+    /// Since when PostgreSQL is down.
+    down_since: Option<Moment>,
 }
 
 /// The actions of one step, in order.
@@ -214,42 +257,41 @@ impl Core {
     pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Observation) -> Self {
         let report = Report::first(info(&seen.config, seen.group.id, &ledger));
         Self {
-            run,
-            server: Server {
-                running,
-                ..Server::default()
-            },
+            copy: DataCopy::default(),
             data: DataDirStatus::default(),
-            standby: Standby::default(),
+            postmaster: Postmaster::default(),
+            role: LocalRole::new(running),
+            run,
+            caught_up: false,
+            shutdown: None,
+            server: Server::default(),
+            stall: Stall::default(),
             wal: wal_check::WalWatch::new(ledger.system_id),
-            replication: Replication {
-                pledge: FailsafePromise::left(ledger.pledged_ms, seen.now),
-                ..Replication::default()
-            },
-            requests: Requests::left(&ledger),
-            ledger,
+            replication: Replication::default(),
             read_back: ReadBack::default(),
+            slots: SlotKeeper::default(),
             health: Health::default(),
             tests: SelfTester::new(seen.now),
+            pulse: GuardPulse::new(seen),
+            callbacks: Callbacks::default(),
             primary: PrimaryWatch::new(seen.now),
             primary_seen_at: None,
-            slots: SlotKeeper::default(),
+            pledge: FailsafePromise::left(ledger.pledged_ms, seen.now),
+            requests: Requests::default(),
+            reinit: ReinitRequest::recorded(&ledger),
             target: target::TargetStatus::default(),
-            restore: cutover::RestoreStatus::default(),
-            callbacks: Callbacks::default(),
-            pulse: GuardPulse::new(seen),
-            under_way: RunningOperations::default(),
-            retries: Retries::default(),
+            completed_move: None,
             duty: Duty::Wait("starting".to_owned()),
             duty_rule: duty_rules::AGREED,
-caught_up: false,
-            leaving: None,
+            under_way: RunningOperations::default(),
+            retries: Retries::default(),
             told: LastPublished {
                 report,
                 poked_at: None,
                 lines: Lines::default(),
             },
             actions: Actions::default(),
+            ledger,
         }
     }
 
@@ -268,6 +310,7 @@ caught_up: false,
 
     /// Takes in an event and what is seen now; returns what to do, in this order.
     pub fn step(&mut self, event: Event, seen: &Observation) -> Vec<Action> {
+        self.postmaster.identify(seen);
         self.hear(event, seen);
         if let Err(why) = self.pass(seen) {
             self.actions.push(Action::Exit(Err(why)));
@@ -290,9 +333,8 @@ caught_up: false,
             }
             Event::ArmFailed(epoch) => {
                 self.under_way.main = None;
-                self.server.running = None;
                 self.replication.configured = None;
-                self.server.ended = Some((epoch, "the guard did not accept the lease deadline".to_owned()));
+                self.end_epoch(epoch, "the guard did not accept the lease deadline".to_owned());
             }
             Event::DiskChecked(check) => {
                 self.health.tablespaces = check.tablespaces;
@@ -321,14 +363,14 @@ caught_up: false,
             }
             Event::Stop => {
                 self.actions.info("shutting down; stopping PostgreSQL first");
-                self.leaving = Some(None);
+                self.shutdown = Some(Shutdown::default());
             }
         }
     }
 
     /// One pass: takes in what is seen, decides the duty, begins the next operations, reports.
     fn pass(&mut self, seen: &Observation) -> Result<(), Unfit> {
-        let is_primary = self.server.running.is_some();
+        let is_primary = self.role.epoch().is_some();
         let renews = self.pulse.look(seen, is_primary, &mut self.actions);
         if let Some(why) = &seen.group.fatal
             && !self.is_withdrawing(seen)
@@ -339,7 +381,7 @@ caught_up: false,
         self.watch_target(seen);
         self.take_in(seen)?;
         self.run_self_tests(seen);
-        let (runs_epoch, serves) = (self.server.running.is_some(), self.server.is_primary());
+        let (runs_epoch, serves) = (self.role.epoch().is_some(), self.role.is_verified_primary());
         let leads = serves || seen.elsewhere().is_some();
         let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
         self.actions.call_back(due);
@@ -353,7 +395,7 @@ caught_up: false,
         self.watch_upstream_rewind(seen);
         self.watch_restarts(seen);
         if self.why_to_restart(seen).is_some() {
-            self.server.restarts_in_place = self.server.running;
+            self.server.restarts_in_place = self.role.epoch();
         }
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(seen);
@@ -397,7 +439,7 @@ caught_up: false,
         let (guard, now) = (&seen.guard, seen.now);
         let exit = seen.last_exit();
         // After its deadline the guard stops a primary, and a dying guard takes PostgreSQL with it.
-        let guarded = self.server.running.is_some() && now >= decide::lease::stop_at(seen.lease.until);
+        let guarded = self.role.epoch().is_some() && now >= decide::lease::stop_at(seen.lease.until);
         let ours = self.under_way.stops() || guarded || guard.last_exit == Some(Exit::GuardDied);
         if self.health.saw(guard.postmaster, ours, &exit, now) {
             let due = self.callbacks.ended();
@@ -412,10 +454,7 @@ caught_up: false,
     /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
     fn run_self_tests(&mut self, seen: &Observation) {
         let before = std::mem::take(&mut self.tests.results);
-        for check in self
-            .tests
-            .look(seen, &self.health.tablespaces, &self.standby.stall)
-        {
+        for check in self.tests.look(seen, &self.health.tablespaces, &self.stall) {
             self.actions.push(Action::Check(check));
         }
         let is_new = |problem: &&TestProblem, known: &SelfTests| {
@@ -458,21 +497,22 @@ caught_up: false,
         if let Some(primary) = self.primary.look(seen) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        self.standby.stall.look(seen, self.tests.lacks_link(seen));
+        self.stall.look(seen, self.tests.lacks_link(seen));
         if self.divergence().is_none() {
-            self.standby.look(seen, &mut self.data);
+            self.postmaster.look(seen, &self.stall, &mut self.data);
+            self.wal.note_location(seen);
         }
         self.give_up_stranded(seen);
         self.watch_archive_need(seen);
         self.slots.look(seen);
         self.watch_pledge(seen.now);
-        let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);
+        let followed = self.postmaster.streamed_in(seen) == Some(state.epoch);
         if followed {
-            (self.restore.catches_up_in, self.restore.is_rewound) = (None, false);
+            self.copy.streams();
             self.retries.copies = 0;
             self.retries.forget_clones();
         }
-        let led = self.server.promoted_in == Some(state.epoch);
+        let led = self.role.verified_epoch() == Some(state.epoch);
         let reached = state.timeline();
         if state.is_confirmed() && (followed || led) && reached.is_some() {
             self.record(|facts| facts.reached = reached);
@@ -495,21 +535,31 @@ caught_up: false,
         } else {
             self.server.ending_since.get_or_insert(seen.now);
         }
-        if seen.guard.connected && seen.guard.postmaster.is_none() && self.server.is_end_unasked() {
-            self.server.killed_at.get_or_insert(seen.now);
+        if seen.guard.connected && seen.guard.postmaster.is_none() && self.is_end_unasked() {
+            self.role.killed(seen.now);
         }
         if process == Process::Down
             && self.under_way.is_idle()
-            && let Some(epoch) = self.server.running.take()
+            && let Some(epoch) = self.role.epoch()
         {
             let exit = seen.last_exit();
             let trouble = self.server.trouble.clone();
             let why = trouble.unwrap_or_else(|| format!("PostgreSQL {exit}"));
-            self.server.promoted_in = None;
             self.data.set_end(None, seen.now);
             self.actions.push(Action::Disarm);
-            self.server.ended = Some((epoch, why));
+            self.end_epoch(epoch, why);
         }
+    }
+
+    /// Records that no postmaster is, or will become, primary in this epoch.
+    fn end_epoch(&mut self, epoch: Epoch, why: String) {
+        self.role = LocalRole::new(None);
+        self.server.ended = Some((epoch, why));
+    }
+
+    /// Whether the postmaster is a verified primary that this node is not stopping.
+    fn is_end_unasked(&self) -> bool {
+        self.role.is_verified_primary() && self.server.ending == PostmasterEnd::Unasked
     }
 
     /// Compares the newest probe with the written and the agreed settings.
@@ -523,7 +573,7 @@ caught_up: false,
         let promised = promise.is_some() && promise == seen.state.primacy.fencing();
         let told = self.replication.configured.as_ref();
         let told = told.filter(|_| !self.replication.reread);
-        let situation = (self.server.is_primary(), promised);
+        let situation = (self.role.is_verified_primary(), promised);
         for finding in self.read_back.compare(seen, &probe, situation, told) {
             match finding {
                 Finding::Unreplicated(why) => {
@@ -574,13 +624,13 @@ caught_up: false,
         // An adopted PostgreSQL that this cluster has not changed keeps running.
         let is_down = self.process(seen) == Process::Down || self.hosts_guest(seen);
         let is_over = is_down && self.under_way.is_idle();
-        match &mut self.leaving {
+        match &mut self.shutdown {
             None => false,
             // A witness has nothing to stop.
             Some(_) if !seen.has_postgres() => true,
             Some(_) if !is_over => false,
-            Some(gone_at) => {
-                let since = *gone_at.get_or_insert(seen.now);
+            Some(shutdown) => {
+                let since = *shutdown.down_since.get_or_insert(seen.now);
                 !seen.is_holder() || seen.now.since(since) > FAREWELL_MS
             }
         }
@@ -596,11 +646,11 @@ caught_up: false,
     /// node joined its first cluster.
     fn hosts_guest(&self, seen: &Observation) -> bool {
         let runs = matches!(self.process(seen), Process::Up(_));
-        self.ledger.guest && runs && self.server.running.is_none()
+        self.ledger.guest && runs && self.role.epoch().is_none()
     }
 
     fn is_leaving(&self) -> bool {
-        self.leaving.is_some()
+        self.shutdown.is_some()
     }
 
     /// Whether clients may be served, also while another member is prepared to take over.
@@ -622,13 +672,12 @@ caught_up: false,
     /// state.
     fn gate_is_open(&self, seen: &Observation) -> bool {
         let (state, settings) = (&seen.state, &seen.settings);
-        let proved = self.replication.barrier.is_some() && self.replication.barrier == self.server.running;
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
         let origin = state.primacy.origin().map(|(origin, _)| origin);
         let stale = settings.stale_reads_wait
             && origin == Some(Origin::Promotion)
             && seen.now < decide::lease::move_at(self.primary.epoch_since(), None, state.wait_ttl_ms);
-        (proved || !synchronous) && !stale
+        (self.role.has_barrier() || !synchronous) && !stale
     }
 
     /// Whether someone else is stopping PostgreSQL: a person, an init system or a distribution's tool. The node does not
@@ -667,6 +716,6 @@ caught_up: false,
     /// Lets an operator's request continue, even during a pause, until this node streams from the primary.
     fn finish_in_pause(&mut self) {
         self.requests.finishing = true;
-        self.standby.streamed_in = None;
+        self.postmaster.forget_stream();
     }
 }

@@ -5,6 +5,7 @@ use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
+use super::role::LocalRole;
 use crate::cluster::{
     AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, Quorum, RewindSource, Role, Timeline,
 };
@@ -111,8 +112,8 @@ impl Core {
 
     fn final_stop(&self, seen: &Observation) -> Stop {
         let bound = self
-            .server
-            .running
+            .role
+            .epoch()
             .and_then(|_| seen.settings.primary_stop_bound_s());
         Stop::Leaving {
             patience_s: bound.unwrap_or(LEAVE_S),
@@ -137,7 +138,7 @@ impl Core {
             Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_)
         ) && self.requests.again.is_none()
         {
-            self.server.prepared = None;
+            self.role.forget_prepared_stop();
             self.abort(Slot::Checkpoint);
         }
         let Some(operation) = self.under_way.main().filter(|running| running.may_abort()) else {
@@ -145,7 +146,7 @@ impl Core {
         };
         let stale = match (operation, &self.duty) {
             (_, _) if self.is_leaving() => true,
-            (running, _) if running.epoch().is_some() => self.server.running != running.epoch(),
+            (running, _) if running.epoch().is_some() => self.role.epoch() != running.epoch(),
             // The operations above notice that themselves, and clean up.
             (_, _) if self.is_stopped_by_others(seen) => true,
             (Operation::Clone { .. }, duty) => !matches!(duty, Duty::Clone(..)),
@@ -192,7 +193,7 @@ impl Core {
         let reads =
             unread && self.process(seen) == Process::Down && self.retries.may(Kind::ReadEnd, seen.now);
         let of_stopped = reads.then_some(Operation::ReadEnd {
-            near: self.standby.last_location,
+            near: self.wal.last_location,
             received: None,
             timeline: data.timeline,
         });
@@ -206,7 +207,7 @@ impl Core {
             Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
         );
         // An operator who requests a new copy knows what is wrong with the old one.
-        let asked = self.requests.fresh_copy && matches!(self.duty, Duty::Clone(..));
+        let asked = self.reinit.is_pending && matches!(self.duty, Duty::Clone(..));
         starts
             && !asked
             && self.process(seen) == Process::Down
@@ -217,8 +218,10 @@ impl Core {
     fn next_restart_step(&self, seen: &Observation) -> Option<Operation> {
         let again = self.requests.again.as_ref().filter(|again| !again.only_start)?;
         match (&self.duty, self.process(seen)) {
-            (Duty::Serve(epoch), _) if again.ending.is_none() && self.server.promoted_in == Some(*epoch) => {
-                if self.may_stop(*epoch) {
+            (Duty::Serve(epoch), _)
+                if again.ending.is_none() && self.role.verified_epoch() == Some(*epoch) =>
+            {
+                if self.may_stop() {
                     return Some(Operation::Stop(Stop::Restart(*epoch)));
                 }
                 self.checkpoint_before(seen, *epoch, Before::Restart)
@@ -236,7 +239,7 @@ impl Core {
 
     /// The checkpoint before a stop, unless it is written or being written.
     fn checkpoint_before(&self, seen: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
-        let is_due = self.server.prepared != Some(epoch)
+        let is_due = self.role.prepared_stop().is_none()
             && self.under_way.checkpoint.is_none()
             && self.retries.may(Kind::Checkpoint, seen.now);
         is_due.then_some(Operation::Prepare { epoch, before })
@@ -294,10 +297,7 @@ impl Core {
         let wanted = self.configuration(seen, None);
         let up = self.process(seen) == Process::Up(Some(Role::Replica));
         // The last primary may have been lost before this standby reached its timeline, whose number must be skipped too.
-        let own_timeline = self
-            .standby
-            .timeline(seen.guard.postmaster)
-            .max(self.data.timeline);
+        let own_timeline = self.postmaster.timeline(seen).max(self.data.timeline);
         Step::Begin(match (origin, up, timeline.zip(seen.state.timeline())) {
             (Origin::Promotion, true, Some((target, current))) => Operation::Promote {
                 epoch,
@@ -350,7 +350,7 @@ impl Core {
     }
 
     fn serve(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-        if self.server.promoted_in != Some(epoch) {
+        if self.role.verified_epoch() != Some(epoch) {
             return self.resume(seen, epoch).map(Step::Begin).into_iter().collect();
         }
         if self.read_back.awaits_record(seen) {
@@ -364,7 +364,7 @@ impl Core {
             return configure.into_iter().collect();
         }
         let proof = self.due_proof(seen, epoch);
-        let checkpoint = self.server.checkpointed != Some(epoch);
+        let checkpoint = !self.role.is_checkpointed();
         if checkpoint && self.primary.is_awaited(seen.now) {
             return proof.into_iter().map(Step::Begin).collect();
         }
@@ -382,7 +382,7 @@ impl Core {
     /// The proof that is owed, if it may begin now.
     fn due_proof(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
         let may_begin = self.under_way.proof.is_none() && self.retries.may(Kind::Prove, seen.now);
-        may_begin.then(|| self.replication.owed_proof(seen, epoch))?
+        may_begin.then(|| self.replication.owed_proof(seen, epoch, self.role.has_barrier()))?
     }
 
     /// Whether the primary has to write `synchronous_standby_names`, or to prove it.
@@ -390,8 +390,8 @@ impl Core {
         let written = self.replication.configured.as_ref();
         written.is_none_or(|written| written.names != self.configuration(seen, None).names)
             || self
-                .server
-                .promoted_in
+                .role
+                .verified_epoch()
                 .is_some_and(|epoch| self.due_proof(seen, epoch).is_some())
     }
 
@@ -418,7 +418,7 @@ impl Core {
             return Vec::new();
         };
         // A primary that has not completed its start has nothing to write.
-        if !self.may_stop(epoch) && self.server.promoted_in == Some(epoch) {
+        if !self.may_stop() && self.role.verified_epoch() == Some(epoch) {
             return self.serve_and_prepare(seen, epoch, Before::Switchover(asked.word(), begun.to.clone()));
         }
         vec![Step::Begin(Operation::Stop(Stop::Switchover {
@@ -441,7 +441,7 @@ impl Core {
             slots: self.slots.needed(seen, true).keep,
             standbys: standbys_needed(&seen.state, settings),
         };
-        if !self.may_stop(epoch) {
+        if !self.may_stop() {
             return self.serve_and_prepare(seen, epoch, Before::ChangeVersion(change));
         }
         let is_due = self.retries.may(Kind::ChangeVersion, seen.now);
@@ -518,9 +518,7 @@ impl Core {
                     .restart(seen, wanted)
                     .filter(|_| self.retries.may(Kind::CopySlots, seen.now));
                 restart.or_else(|| {
-                    let work = self
-                        .slots
-                        .due_on_standby(seen, &self.ledger, &self.replication.pledge)?;
+                    let work = self.slots.due_on_standby(seen, &self.ledger, &self.pledge)?;
                     self.retries
                         .may(Kind::SyncSlots, seen.now)
                         .then(|| Operation::SyncStandbySlots(Box::new(work)))
@@ -553,8 +551,13 @@ impl Core {
     fn archive_remaining(&self, seen: &Observation) -> Option<Operation> {
         let archives = seen.holder_report()?.0.report.archive.is_some();
         let was_primary = self.ledger.used > Epoch(0) && self.ledger.doing.is_none();
-        let is_due =
-            archives && was_primary && !self.server.has_archived_remaining && !commits_wait_for_me(seen);
+        let has_remaining = matches!(
+            self.role,
+            LocalRole::NotPrimary {
+                has_archived_remaining: false
+            }
+        );
+        let is_due = archives && was_primary && has_remaining && !commits_wait_for_me(seen);
         let (_, before) = seen.primary_oldest().filter(|_| is_due)?;
         Some(Operation::ArchiveRemaining(Remaining {
             system_id: seen.state.system_id?,
@@ -623,8 +626,8 @@ impl Core {
         let methods = seen
             .elsewhere()
             .map(|elsewhere| elsewhere.replica_methods.clone());
-        let (asked, removes) = (&self.requests, seen.effective.remove_on_diverged_timelines);
-        let diverged = self.data.data != Data::Absent && !asked.fresh_copy;
+        let (asked, removes) = (&self.reinit, seen.effective.remove_on_diverged_timelines);
+        let diverged = self.data.data != Data::Absent && !asked.is_pending;
         if diverged && removes == Some(false) {
             return Some(Step::Blocked(format!(
                 "{why}, and remove_data_directory_on_diverged_timelines is false"
@@ -657,7 +660,7 @@ impl Core {
                 .elsewhere()
                 .filter(|_| rebuilds)
                 .and_then(|elsewhere| elsewhere.slot.clone()),
-            may_remove: asked.fresh_copy || removes == Some(true),
+            may_remove: asked.is_pending || removes == Some(true),
             repository: seen
                 .state
                 .timeline()

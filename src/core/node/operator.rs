@@ -1,16 +1,12 @@
-//! Carries out operators' requests to this node: a restart of PostgreSQL, at once or scheduled, and a new copy of the data.
+//! Receives operators' requests to this node, and carries out a restart of PostgreSQL, at once or scheduled.
 
-use super::Core;
 use super::action::Action;
-use super::data::DataDirStatus;
 use super::observation::Observation;
-use super::operation::{Operation, Slot};
-use super::rebuild::why_no_rebuild;
+use super::operation::Operation;
 use super::requests::PendingRestart;
-use crate::cluster::{
-    Epoch, EpochClaim, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode, Revision,
-};
-use crate::decide::duty::{Data, Process};
+use super::{Core, Shutdown};
+use crate::cluster::{Epoch, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode, Revision};
+use crate::decide::duty::Process;
 use crate::procedure::overlap::{Activity, admit};
 use crate::procedure::restart_request::Request;
 use crate::procedure::rolling_restart;
@@ -106,12 +102,12 @@ impl Core {
     }
 
     /// The running operation that must not be disturbed.
-    fn blocking_operation(&self) -> Option<&'static str> {
+    pub(super) fn blocking_operation(&self) -> Option<&'static str> {
         if self.requests.again.is_some() {
             return Some("restart");
         }
         match self.under_way.main()? {
-            Operation::Clone { .. } if self.requests.fresh_copy => Some("reinitialize"),
+            Operation::Clone { .. } if self.reinit.is_pending => Some("reinitialize"),
             Operation::Clone { .. } | Operation::Bootstrap { .. } | Operation::Adopt { .. } => {
                 Some("bootstrap")
             }
@@ -125,7 +121,7 @@ impl Core {
     fn begin_restart(&mut self, timeout_s: Option<u64>, ticket: Option<u64>, seen: &Observation) {
         self.actions
             .info("restart of PostgreSQL requested by an operator");
-        self.server.prepared = None;
+        self.role.forget_prepared_stop();
         self.callbacks.expect_stop(true);
         // A primary that a pause has left down starts in its next epoch, as after any other stop.
         let down = self.process(seen) == Process::Down;
@@ -142,11 +138,11 @@ impl Core {
     /// Answers a completed restart, and starts one that is due: by a schedule, or in a rolling restart.
     pub(super) fn watch_restarts(&mut self, seen: &Observation) {
         if let Some(again) = &self.requests.again {
-            let (server, ending) = (&self.server, again.ending);
-            let served = server.is_primary() && self.is_serving() && self.gate_is_open(seen);
-            let back = ending.is_some_and(|ending| server.promoted_in > Some(ending));
+            let ending = again.ending;
+            let served = self.role.is_verified_primary() && self.is_serving() && self.gate_is_open(seen);
+            let back = ending.is_some_and(|ending| self.role.verified_epoch() > Some(ending));
             let lost = ending.is_some() && !seen.is_holder();
-            let failed = ending.is_some_and(|ending| server.has_ended(ending.next()));
+            let failed = ending.is_some_and(|ending| self.server.has_ended(ending.next()));
             let dropped =
                 again.begun && !matches!(self.under_way.main(), Some(Operation::RestartStandby { .. }));
             let started = again.only_start && matches!(self.process(seen), Process::Up(Some(_)));
@@ -200,7 +196,8 @@ impl Core {
             (Ok(()), _) if is_due => {
                 self.actions
                     .info("restarting the daemon with the new Matriarch binary; stopping PostgreSQL first");
-                (self.requests.replaces_binary, self.leaving) = (true, Some(None));
+                self.requests.replaces_binary = true;
+                self.shutdown = Some(Shutdown::default());
             }
             // If the duty returns, the check is repeated.
             _ => self.requests.rolling_since = Revision(0),
@@ -237,63 +234,6 @@ impl Core {
             self.actions.push(Action::Answer { ticket, done, runs });
         }
     }
-
-    /// Replaces the data of a replica by a new copy.
-    fn reinitialize(&mut self, force: bool, from_leader: bool, seen: &Observation) -> RequestResult {
-        let why = if let Some(why) = why_no_rebuild(seen) {
-            Some(why)
-        } else if !has_source(seen) {
-            Some("Cluster has no leader, can not reinitialize".to_owned())
-        } else if seen.is_holder() && seen.elsewhere().is_none() {
-            Some("I am the leader, can not reinitialize".to_owned())
-        } else if !seen.has_postgres() {
-            Some("a witness holds no data".to_owned())
-        } else if let Some(foreign) = self.data.foreign.clone() {
-            Some(foreign)
-        } else {
-            let action = self.blocking_operation().filter(|_| !force);
-            action.map(|action| format!("{action} already in progress"))
-        };
-        if let Some(why) = why {
-            return RequestResult::text(ResultCode::Unavailable, why);
-        }
-        self.actions.info("reinitialization requested by an operator");
-        if self.under_way.main().is_some_and(Operation::may_abort) {
-            self.abort(Slot::Main);
-        }
-        self.end_restart(Some("reinitialization was requested".to_owned()));
-        self.retries.forget_clones();
-        let has_own_wal =
-            seen.elsewhere().is_some() && seen.state.handover.role == crate::cluster::ClusterRole::Demoted;
-        self.requests.keeps_old |= has_own_wal || matches!(self.upstream_divergence(seen), Some((_, false)));
-        self.requests.fresh_copy = true;
-        self.requests.rebuilds = seen.elsewhere().is_some();
-        self.requests.upstream_id = seen.foreign_upstream().map(|server| server.system_id);
-        self.requests.from_leader = from_leader;
-        self.mark_for_reinit();
-        RequestResult::text(ResultCode::Done, "reinitialize started")
-    }
-
-    /// Gives the data up for the copy that an operator has asked for.
-    pub(super) fn mark_for_reinit(&mut self) {
-        if self.requests.fresh_copy {
-            self.data.data = Data::Broken("an operator requested reinitialization".to_owned());
-        }
-    }
-
-    /// Keeps data that was given up for a new copy, but is whole yet, if there is no primary any more to copy from: it may be the
-    /// best that is left.
-    pub(super) fn cancel_sourceless_reinit(&mut self, seen: &Observation) {
-        let is_whole = self.ledger.doing.is_none() && self.under_way.is_idle();
-        if self.requests.fresh_copy && is_whole && !has_source(seen) {
-            self.requests.fresh_copy = false;
-            self.requests.rebuilds = self.ledger.rebuilds;
-            self.requests.upstream_id = self.ledger.upstream_id.filter(|_| self.ledger.rebuilds);
-            self.data = DataDirStatus::default();
-            self.actions
-            .warn("reinitialization canceled: no primary is reachable, and this data may be needed. Hint: repeat it when one is running");
-        }
-    }
 }
 
 fn rolling_duty(seen: &Observation) -> Option<rolling_restart::RestartDuty> {
@@ -303,15 +243,4 @@ fn rolling_duty(seen: &Observation) -> Option<rolling_restart::RestartDuty> {
 /// When the running server was started.
 fn started(seen: &Observation) -> Option<&String> {
     seen.probe().map(|probe| &probe.start_time)
-}
-
-/// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.
-fn has_source(seen: &Observation) -> bool {
-    if seen.is_holder() {
-        return !seen.is_upstream_unreachable();
-    }
-    seen.holder_report().is_some_and(|(holder, age_ms, held)| {
-        let has_ended = matches!(holder.report.epoch_claim, EpochClaim::Ended { epoch, .. } if epoch == held);
-        age_ms < seen.state.ttl_ms && !has_ended
-    })
 }

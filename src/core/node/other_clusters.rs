@@ -40,17 +40,21 @@ impl Core {
         match agreed {
             // A pause or failsafe mode keeps a primary running although the demotion cannot be committed.
             Duty::Serve(epoch) if must_yield => Some(Duty::Demote(*epoch)),
-            Duty::BecomePrimary { .. } if must_yield => {
-                Some(Duty::Wait("this cluster is being demoted to a standby cluster".to_owned()))
-            }
+            Duty::BecomePrimary { .. } if must_yield => Some(Duty::Wait(
+                "this cluster is being demoted to a standby cluster".to_owned(),
+            )),
             _ => None,
         }
     }
 
     /// After an outage, delays a new primary until the other clusters have been polled in its epoch.
     pub(super) fn await_poll_of_other_clusters(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
-        let Duty::BecomePrimary { epoch, .. } = agreed else { return None; };
-        let was_down = self.primary_seen_at.is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
+        let Duty::BecomePrimary { epoch, .. } = agreed else {
+            return None;
+        };
+        let was_down = self
+            .primary_seen_at
+            .is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
         (was_down && !seen.state.remote_clusters.is_empty() && seen.survey.epoch != *epoch)
             .then(|| Duty::Wait("checking whether a standby cluster has been promoted".to_owned()))
     }

@@ -21,7 +21,7 @@ impl Core {
     /// Whether a pause leaves PostgreSQL to its operators: this node has nothing to finish, neither what one of them has asked for
     /// nor a copy or rewind that has begun, of which nobody has a use for half. A server that runs is not stopped for that.
     pub(super) fn leaves_alone(&self, seen: &Observation) -> bool {
-        let is_asked = self.requests.finishing || self.requests.fresh_copy;
+        let is_asked = self.requests.finishing || self.reinit.is_pending;
         let is_half_done = self.ledger.doing.is_some() && !matches!(self.process(seen), Process::Up(_));
         seen.state.pause.is_on() && !is_asked && !is_half_done
     }
@@ -38,12 +38,12 @@ impl Core {
     /// Removes the primary's deadline during a pause, or restores it.
     pub(super) fn bind_lease(&mut self, seen: &Observation) {
         let paused = seen.state.pause.is_on();
-        if !paused || self.standby.streamed_in.is_some() {
+        if !paused || self.postmaster.streamed_in(seen).is_some() {
             self.requests.finishing = false;
         }
         let held = seen.state.primacy.held().filter(|_| seen.is_holder());
         let own = |epoch: &crate::cluster::Epoch| {
-            self.caught_up && self.server.promoted_in == Some(*epoch) && seen.lease.epoch == *epoch
+            self.caught_up && self.role.verified_epoch() == Some(*epoch) && seen.lease.epoch == *epoch
         };
         let Some(epoch) = held.map(|(_, epoch)| epoch).filter(own) else {
             return;
@@ -61,17 +61,14 @@ impl Core {
     /// worked: a cluster that is bootstrapped from this data, by either program, starts with them. Nothing waits for it. A copy
     /// or rewind of the data brings the file of the source.
     pub(super) fn save_configuration(&mut self, seen: &Observation) {
-        let (Some(pid), config) = (seen.guard.postmaster, &seen.state.config) else {
-            return;
-        };
-        let is_saved = |(of, saved): &(i32, String)| *of == pid && saved == config;
+        let config = &seen.state.config;
         let ours = self.caught_up
             && !self.server.saving
             && self.under_way.is_idle()
             && !self.hosts_guest(seen)
             && matches!(self.process(seen), Process::Up(Some(_)));
-        if ours && !config.is_empty() && !self.server.saved.as_ref().is_some_and(is_saved) {
-            self.server.saved = Some((pid, config.clone()));
+        if ours && !config.is_empty() && self.postmaster.saved_config.as_ref() != Some(config) {
+            self.postmaster.saved_config = Some(config.clone());
             self.server.saving = true;
             self.actions.push(Action::SaveConfiguration(config.clone()));
         }

@@ -8,31 +8,55 @@ use crate::cluster::{Epoch, MemberName, Moment, Revision};
 /// machine, a member may need two seconds before it can send `PAUSE`.
 const PAUSE_WAIT_MS: u64 = 5_000;
 
+/// A planned stop whose checkpoint is written.
+#[derive(Debug)]
+pub(super) struct PreparedStop {
+    /// `None` if no member has a PgBouncer, and once the stop has begun.
+    pause: Option<PauseRequest>,
+}
+
 /// The primary's request to pause PgBouncer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PauseRequest {
-    pub(super) id: Revision,
+struct PauseRequest {
+    id: Revision,
     /// The end of the wait; `None` once it is over.
     deadline: Option<Moment>,
+}
+
+impl PreparedStop {
+    /// The id under which the pause is requested.
+    pub(super) fn pause_request(&self) -> Option<Revision> {
+        self.pause.map(|request| request.id)
+    }
 }
 
 impl Core {
     /// Records that a stop is prepared, and requests the pause if any member has a PgBouncer.
     pub(super) fn on_prepared(&mut self, epoch: Epoch, seen: &Observation) {
         let id = seen.state.revision;
-        self.server.prepared = Some(epoch);
-        self.server.pause_request = unpaused(seen, id).next().map(|_| PauseRequest {
+        let pause = unpaused(seen, id).next().map(|_| PauseRequest {
             id,
             deadline: Some(seen.now.plus(PAUSE_WAIT_MS)),
         });
+        if let Some(primary) = self.role.in_epoch(epoch) {
+            primary.prepared_stop = Some(PreparedStop { pause });
+        }
     }
 
-    /// Ends the wait, and withdraws the request when the stop has begun or was canceled.
+    /// Ends the wait, and withdraws the request when the stop has begun.
     pub(super) fn watch_pause_request(&mut self, seen: &Observation) {
-        if self.server.prepared.is_none() || !self.is_serving() {
-            self.server.pause_request = None;
+        let is_serving = self.is_serving();
+        let Some(stop) = self
+            .role
+            .primary_mut()
+            .and_then(|primary| primary.prepared_stop.as_mut())
+        else {
+            return;
+        };
+        if !is_serving {
+            stop.pause = None;
         }
-        let Some(request) = &mut self.server.pause_request else {
+        let Some(request) = &mut stop.pause else {
             return;
         };
         let late: Vec<&str> = unpaused(seen, request.id).map(MemberName::as_str).collect();
@@ -46,10 +70,10 @@ impl Core {
         }
     }
 
-    /// Whether the planned stop of this epoch may begin.
-    pub(super) fn may_stop(&self, epoch: Epoch) -> bool {
-        let request = self.server.pause_request;
-        self.server.prepared == Some(epoch) && request.is_none_or(|request| request.deadline.is_none())
+    /// Whether the planned stop of the primary may begin.
+    pub(super) fn may_stop(&self) -> bool {
+        let stop = self.role.prepared_stop();
+        stop.is_some_and(|stop| stop.pause.is_none_or(|request| request.deadline.is_none()))
     }
 }
 

@@ -19,7 +19,7 @@ const RESTORE_COMMAND: &str = "restore_command";
 impl Core {
     /// The system identifier that a new copy must have.
     pub(super) fn expected_system_id(&self, seen: &Observation) -> Option<u64> {
-        self.requests.upstream_id.or(seen.state.system_id)
+        self.reinit.upstream_id.or(seen.state.system_id)
     }
 
     /// Ends a rebuild when the cluster has agreed on the new copy, or this node no longer leads.
@@ -30,7 +30,7 @@ impl Core {
         }
         let is_ours = self.data.system_id().is_some() && self.data.system_id() == seen.state.system_id;
         if is_ours {
-            self.requests.upstream_id = None;
+            self.reinit.upstream_id = None;
             self.record(|facts| facts.upstream_id = None);
         }
         let timeline = seen.probe().and_then(|probe| probe.timeline);
@@ -40,8 +40,8 @@ impl Core {
                 .remote()
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
         if seen.elsewhere().is_none() || is_rebuilt {
-            (self.requests.rebuilds, self.requests.upstream_id) = (false, None);
-            self.requests.keeps_old &= self.requests.fresh_copy;
+            (self.reinit.rebuilds, self.reinit.upstream_id) = (false, None);
+            self.reinit.keeps_old &= self.reinit.is_pending;
             self.record(|facts| (facts.rebuilds, facts.keeps_old) = (false, false));
         }
     }
@@ -62,7 +62,7 @@ impl Core {
         }
         let (why, is_unacknowledged) = self
             .upstream_divergence(seen)
-            .filter(|_| !self.requests.fresh_copy)?;
+            .filter(|_| !self.reinit.is_pending)?;
         if is_unacknowledged {
             let when = if seen.state.pause.is_on() {
                 "after `matriarch resume`"
@@ -93,7 +93,7 @@ impl Core {
             Process::Down => self.wal_end(seen)?,
             _ => {
                 let probe = seen.probe()?;
-                let timeline = probe.timeline.max(self.standby.timeline(seen.guard.postmaster))?;
+                let timeline = probe.timeline.max(self.postmaster.timeline(seen))?;
                 WalEnd {
                     timeline,
                     lsn: probe.replayed?,
@@ -145,8 +145,8 @@ impl Core {
         let is_rewinding = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
         let is_running = self.under_way.is_idle() && matches!(self.process(seen), Process::Up(Some(_)));
         match self.duty {
-            Duty::Rewind(..) if !is_rewinding => self.requests.rebuilds = true,
-            Duty::Follow(_) if is_running => self.requests.rebuilds &= self.ledger.rebuilds,
+            Duty::Rewind(..) if !is_rewinding => self.reinit.rebuilds = true,
+            Duty::Follow(_) if is_running => self.reinit.rebuilds &= self.ledger.rebuilds,
             _ => {}
         }
     }
@@ -157,13 +157,13 @@ impl Core {
         let remote = seen.remote().filter(|remote| remote.is_primary);
         // A cluster that follows through the archive alone has no server to compare with.
         let is_current = seen.has_no_upstream() || remote.map(|remote| remote.end.timeline) == local;
-        let follows = !self.requests.fresh_copy && local.is_some() && is_current;
+        let follows = !self.reinit.is_pending && local.is_some() && is_current;
         let phase = if follows {
             Rebuild::Following
         } else {
             Rebuild::Copying
         };
-        self.requests.rebuilds.then_some(phase)
+        self.reinit.rebuilds.then_some(phase)
     }
 }
 

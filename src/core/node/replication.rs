@@ -1,6 +1,5 @@
 //! The node's part in synchronous replication: the configuration it writes, its promise in a fence, and its proof as primary.
 
-use super::failsafe::FailsafePromise;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
@@ -24,10 +23,6 @@ pub(super) struct Replication {
     pub(super) promise: Option<Promise>,
     /// Newest change of the synchronous standbys that is proved.
     pub(super) synced: Option<SyncProof>,
-    /// The epoch whose first proof has succeeded, so that clients can be admitted.
-    pub(super) barrier: Option<Epoch>,
-    /// The promise to a primary that no voter answers.
-    pub(super) pledge: FailsafePromise,
 }
 
 impl Default for Replication {
@@ -40,8 +35,6 @@ impl Default for Replication {
             has_begun_epoch: false,
             promise: None,
             synced: None,
-            barrier: None,
-            pledge: FailsafePromise::default(),
         }
     }
 }
@@ -68,12 +61,16 @@ impl Replication {
     }
 
     /// The proof that this primary owes, unless it has succeeded.
-    pub(super) fn owed_proof(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
+    pub(super) fn owed_proof(
+        &self,
+        seen: &Observation,
+        epoch: Epoch,
+        has_barrier: bool,
+    ) -> Option<Operation> {
         let synced = owed(&seen.state, epoch);
         let own = |quorum: &&Quorum| quorum.primary == seen.config.name && !quorum.is_blocked();
         let quorum = seen.state.sync.current().filter(own)?;
-        let is_barrier_only =
-            self.nameless && quorum.count > 0 && self.barrier != Some(epoch) && self.may_admit_early(seen);
+        let is_barrier_only = self.nameless && quorum.count > 0 && !has_barrier && self.may_admit_early(seen);
         let proof = Proof {
             names: sync::written(quorum, &seen.settings),
             members: quorum.members.keys().map(|name| name.0.clone()).collect(),

@@ -4,6 +4,7 @@ use super::Core;
 use super::duty_rules::AGREED;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
+use super::pgbouncer::PreparedStop;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
     Report, Revision, Role, Sender, Test, WalEnd, WalSender, command,
@@ -109,11 +110,11 @@ impl Core {
             unpromotable: unpromotable.map(|why| self.with_start_error(seen, why)),
             is_full_of_wal: self.health.is_full_of_wal,
             activity: self.activity(seen),
-duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_rule.to_owned()),
+            duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_rule.to_owned()),
             empty: self.data.is_empty(&self.ledger) && !awaits_restore(seen, offer.as_ref()),
             offer,
             serves: self.accepts_clients(seen),
-            pause_request: self.server.pause_request.map(|request| request.id),
+            pause_request: self.role.prepared_stop().and_then(PreparedStop::pause_request),
             requests_pauses: true,
             archive: seen.server.archive,
             proxy: config.proxy_address(),
@@ -198,7 +199,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
             Data::Present { .. } => None,
         };
         let had = seen.was_primary() && seen.state.system_id.is_some();
-        gone.filter(|_| had && self.server.running.is_none())
+        gone.filter(|_| had && self.role.epoch().is_none())
     }
 
     /// This node's claim to the agreed epoch: `Holding` only if the epoch can still be used, `Ended` only after all its
@@ -207,14 +208,14 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
         let Some((_, epoch)) = seen.state.primacy.last() else {
             return EpochClaim::None;
         };
-        let running = self.server.running;
+        let running = self.role.epoch();
         if !seen.was_primary() || !self.caught_up {
             return match (running, self.caught_up) {
                 (Some(epoch), false) => EpochClaim::Holding { epoch },
                 _ => EpochClaim::None,
             };
         }
-        if running == Some(epoch) && self.server.is_end_stuck(seen.now) {
+        if running == Some(epoch) && self.role.is_end_stuck(seen.now) {
             // The end of the epoch cannot be reported, so its lease must expire.
             return EpochClaim::None;
         }
@@ -360,7 +361,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
         let redo = self.data.redo.or(self.is_read_slow(seen).then(Lsn::default));
         let mut report = PostgresReport {
             state: self.postgres_state(seen),
-            role: self.role(seen),
+            role: self.reported_role(seen),
             system_id: self.data.system_id(),
             timeline: self.data.timeline,
             fork: self.data.fork,
@@ -368,13 +369,13 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
             wal_end: self.wal_end(seen),
             reading_wal: self.is_reading_wal(seen),
             has_many_orphans: (seen.guard.has_many_orphans || self.server.has_leftovers(seen.now))
-                && self.server.is_end_unasked(),
+                && self.is_end_unasked(),
             found_stopped: pid.is_none() && !self.wal.saw_primary,
             diverged: self.divergence().is_some(),
             continues_replay: self.continues_replay(seen),
             reached: self.ledger.reached,
             locked_out: locked_out(seen).is_some(),
-            is_stranded: self.standby.stall.is_stranded(seen.now),
+            is_stranded: self.stall.is_stranded(seen.now),
             tablespaces: self.health.tablespaces.clone(),
             oldest: seen.probed.oldest.filter(|_| pid.is_some()),
             ..PostgresReport::default()
@@ -393,7 +394,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
             || self.read_back.probe(seen).is_none();
         report.timeline = probe
             .timeline
-            .max(self.standby.timeline(pid))
+            .max(self.postmaster.timeline(seen))
             .max(report.timeline);
         if probe.in_recovery {
             report.received = probe.received;
@@ -406,12 +407,11 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
                 (false, false) => None,
             };
             report.replication_state = state.map(str::to_owned);
-            report.streamed_in = self.standby.streamed_in(pid);
+            report.streamed_in = self.postmaster.streamed_in(seen);
         } else {
             report.location = probe.location;
             report.senders = probe.walsenders.iter().map(sender).collect();
-            let checkpointed = self.server.checkpointed;
-            report.checkpointed = checkpointed.is_some() && checkpointed == self.server.running;
+            report.checkpointed = self.role.is_checkpointed();
         }
         report
     }
@@ -458,7 +458,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
         }
     }
 
-    fn role(&self, seen: &Observation) -> Role {
+    fn reported_role(&self, seen: &Observation) -> Role {
         match self.process(seen) {
             Process::Up(Some(role)) => role,
             _ if self.server.ended.is_some() => Role::Demoted,
@@ -476,7 +476,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
             self.under_way.main(),
             Some(Operation::Fence(_) | Operation::Stop(_) | Operation::ChangeVersion { .. })
         );
-        let serving = self.is_serving() && self.server.is_primary();
+        let serving = self.is_serving() && self.role.is_verified_primary();
         serving && !ending && writable && answers && self.gate_is_open(seen)
     }
 
@@ -485,7 +485,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
         let crate::cluster::Pause::Ending { since } = seen.state.pause else {
             return None;
         };
-        let bound = self.server.running.is_none() || seen.guard.armed.is_some() && seen.lease.is_bound;
+        let bound = self.role.epoch().is_none() || seen.guard.armed.is_some() && seen.lease.is_bound;
         (self.caught_up && bound).then_some(since)
     }
 
@@ -496,7 +496,7 @@ duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_r
         }
         let streams = || seen.probe().is_some_and(|probe| probe.is_streaming());
         let state = match (&self.duty, seen.state.primacy.held()) {
-            (Duty::Serve(epoch), _) if self.server.promoted_in == Some(*epoch) => IdleRole::Primary,
+            (Duty::Serve(epoch), _) if self.role.verified_epoch() == Some(*epoch) => IdleRole::Primary,
             (Duty::Follow(_), _) if seen.elsewhere().is_some() => IdleRole::StandbyLeader,
             (Duty::Follow(leader), _) if streams() => IdleRole::Standby(leader),
             (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => {

@@ -1,4 +1,4 @@
-//! Restarts of PostgreSQL and new copies of the data, requested by an operator.
+//! Restarts of PostgreSQL, requested by an operator.
 //!
 //! ```text
 //!  replica: fast shutdown -> start -> it accepts connections
@@ -11,7 +11,6 @@
 //! primary.
 
 use crate::cluster::{Epoch, MemberProgress, Moment, RequestResult, ResultCode, Revision};
-use crate::node::ledger::Facts;
 use crate::procedure::restart_request::Request;
 
 /// Time allowed for everything before the start, ms. The client gets an error if the restart takes longer than this and the
@@ -29,16 +28,6 @@ pub(super) struct Requests {
     pub(super) rolling_since: Revision,
     /// Whether the daemon stops in order to be started from the installed binary.
     pub(super) replaces_binary: bool,
-    /// Whether to replace the data although it is intact.
-    pub(super) fresh_copy: bool,
-    /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.
-    pub(super) rebuilds: bool,
-    /// Whether its data may have acknowledged commits that the upstream cluster lacks, and is kept.
-    pub(super) keeps_old: bool,
-    /// The upstream's system identifier at the time of that request, if it differs from the agreed one.
-    pub(super) upstream_id: Option<u64>,
-    /// Whether to copy from the primary, even if a standby is preferred.
-    pub(super) from_leader: bool,
     /// Whether a request must end with a running standby, even during a pause.
     pub(super) finishing: bool,
 }
@@ -82,16 +71,6 @@ struct Scheduled {
 }
 
 impl Requests {
-    /// What an earlier run of the daemon has left unfinished.
-    pub(super) fn left(ledger: &Facts) -> Self {
-        Self {
-            rebuilds: ledger.rebuilds,
-            keeps_old: ledger.keeps_old,
-            upstream_id: ledger.upstream_id.filter(|_| ledger.rebuilds),
-            ..Self::default()
-        }
-    }
-
     /// The epoch that ends only for a restart on this node.
     pub(super) fn restarts_after(&self) -> Option<Epoch> {
         self.again.as_ref()?.ending

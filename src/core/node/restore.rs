@@ -9,15 +9,11 @@ use crate::postgres::RestoreGate;
 impl Core {
     /// Turns a stalled standby to the archive, or back to its stream.
     pub(super) fn watch_archive_need(&mut self, seen: &Observation) {
-        let (of, probe, stall) = (
-            (seen.guard.postmaster, seen.state.epoch),
-            seen.probe(),
-            &self.standby.stall,
-        );
-        if of.0.is_none()
+        let (epoch, probe, stall) = (seen.state.epoch, seen.probe(), &self.stall);
+        if seen.guard.postmaster.is_none()
             || probe.is_some_and(|probe| probe.is_streaming() || !probe.in_recovery || !probe.restores)
         {
-            self.standby.needs_archive = None;
+            self.postmaster.needs_archive_in = None;
             return;
         }
         // A standby that accepts no connections yet has begun its recovery at the redo position.
@@ -29,20 +25,20 @@ impl Core {
         let may_be_removed = is_removed || seen.source().is_some() || seen.state.primacy.is_standby();
         let is_due =
             may_be_removed && stall.ms(seen.now) >= REMOVED_MS || stall.served_ms(seen.now) >= ARCHIVE_MS;
-        self.standby.needs_archive = Some(of).filter(|_| is_due || self.standby.needs_archive == Some(of));
+        let is_needed = is_due || self.postmaster.needs_archive_in == Some(epoch);
+        self.postmaster.needs_archive_in = is_needed.then_some(epoch);
     }
 
     /// What the local server may fetch from the archive now.
     pub(super) fn restore_gate(&self, seen: &Observation) -> RestoreGate {
         let is_restored_alone = self.retries.copies > 0 && seen.restores_alone();
-        let is_needed = self.standby.needs_archive.is_some()
+        let is_needed = self.postmaster.needs_archive_in.is_some()
             || seen.has_no_upstream()
             || is_restored_alone
-            || self.restore.is_rewound
-            || self.restore.catches_up_in.is_some();
+            || self.copy.needs_archive();
         // With the other cluster's history file, a demoted primary would skip its own WAL after the fork, but keep the pages.
         let replayed = seen.probe().and_then(|probe| probe.replayed);
-        let replays_own = !self.requests.rebuilds
+        let replays_own = !self.reinit.rebuilds
             && self.retries.copies == 0
             && replayed < seen.state.inherited_wal.map(|end| end.lsn);
         match seen.state.timeline() {

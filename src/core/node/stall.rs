@@ -3,7 +3,7 @@
 //! | after | if | remedy | in |
 //! |---|---|---|---|
 //! | 2 s | its source has removed the WAL, or may have | the archive | `restore.rs` |
-//! | 3 s | its WAL is not part of the agreed history | a rewind | `standby.rs` |
+//! | 3 s | its WAL is not part of the agreed history | a rewind | `postmaster.rs` |
 //! | 5 s | the WAL that it received is damaged | a restart | `wal_check.rs` |
 //! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
 //! | 15 s | | the archive | `restore.rs` |
@@ -128,8 +128,7 @@ impl Stall {
 impl Core {
     /// Restarts a standby whose stall nothing explains, once.
     pub(super) fn restart_stalled(&self, seen: &Observation) -> Option<Operation> {
-        let is_due =
-            !self.standby.stall.was_restarted && self.is_unexplained(seen, self.stalled_probe(seen)?);
+        let is_due = !self.stall.was_restarted && self.is_unexplained(seen, self.stalled_probe(seen)?);
         let why = format!(
             "it has not streamed for {} s, although the primary accepts its replication connections",
             UNEXPLAINED_MS / 1_000
@@ -143,7 +142,7 @@ impl Core {
             return;
         }
         let why = self.why_stranded(seen);
-        let stall = &mut self.standby.stall;
+        let stall = &mut self.stall;
         if stall.served_ms(seen.now) < STUCK_MS || seen.state.pause.is_on() {
             stall.stranded_since = None;
         }
@@ -170,7 +169,7 @@ impl Core {
     fn stalled_probe<'a>(&self, seen: &'a Observation) -> Option<&'a Probe> {
         let is_ours =
             matches!(self.duty, Duty::Follow(_)) && !seen.state.pause.is_on() && !self.hosts_guest(seen);
-        let is_stuck = self.standby.stall.served_ms(seen.now) >= STUCK_MS && self.divergence().is_none();
+        let is_stuck = self.stall.served_ms(seen.now) >= STUCK_MS && self.divergence().is_none();
         let probe = seen
             .probe()
             .filter(|probe| probe.in_recovery && probe.wal_receiver.is_none())?;
@@ -186,7 +185,7 @@ impl Core {
             errors.is_some_and(|errors| !errors.contains_key(primary.member()))
         };
         let is_sound = |primary: &Report| primary.self_tests.is_some() && primary.problems().next().is_none();
-        let stall = &self.standby.stall;
+        let stall = &self.stall;
         stall.served_ms(seen.now).min(seen.now.since(stall.unlinked_at)) >= UNEXPLAINED_MS
             && probe.awaits_wal
             && self.tests.results.problems.is_empty()
@@ -201,7 +200,7 @@ impl Core {
     fn why_stranded(&self, seen: &Observation) -> Option<String> {
         let probe = self.stalled_probe(seen)?;
         let has = probe.received.max(probe.replayed)?;
-        let has_tried_all = self.standby.stall.was_restarted && self.is_unexplained(seen, probe);
+        let has_tried_all = self.stall.was_restarted && self.is_unexplained(seen, probe);
         // A standby with delayed replay would seem to need WAL that it already has.
         let has_no_archive = !probe.restores && !super::wal_check::is_held_up(seen);
         // It requests the whole segment in which it continues, and `oldest` is the beginning of a segment.
@@ -209,7 +208,7 @@ impl Core {
             return (has_no_archive || has_tried_all)
                 .then(|| format!("it needs WAL from {has}, but the oldest WAL on {holder} is at {oldest}"));
         }
-        let own = self.standby.timeline(seen.guard.postmaster)?;
+        let own = self.postmaster.timeline(seen)?;
         (has_tried_all && Some(own) < seen.state.timeline() && self.retries.copies == 0).then(|| {
             format!("neither the primary nor the archive delivers the WAL of timeline {own} after {has}")
         })

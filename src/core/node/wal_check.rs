@@ -27,8 +27,8 @@ pub(super) struct WalWatch {
     started_with: Option<u64>,
     /// Whether the last primary on this node ran under this daemon, and nothing has touched its data since.
     pub(super) saw_primary: bool,
-    /// Whether this copy has WAL that the primary lacks.
-    pub(super) diverged: bool,
+    /// The last position of this node as primary, near which the end of its WAL is looked for.
+    pub(super) last_location: Option<Lsn>,
     /// While this copy is recorded as reconnected: since when, and how much WAL it had at the first probe after that.
     reconnected: Option<(Moment, Option<Lsn>)>,
     ahead: Option<Ahead>,
@@ -50,6 +50,15 @@ impl WalWatch {
         Self {
             started_with,
             ..Self::default()
+        }
+    }
+
+    /// Takes in the position of a primary on this node.
+    pub(super) fn note_location(&mut self, seen: &Observation) {
+        if let Some(probe) = seen.guard.postmaster.and(seen.probe())
+            && !probe.in_recovery
+        {
+            self.last_location = probe.location.or(self.last_location);
         }
     }
 
@@ -95,7 +104,7 @@ impl Core {
         let is_down = self.process(seen) == Process::Down;
         let was_away =
             self.data.unavailable.is_some() || matches!(self.data.data, Data::Absent | Data::Broken(_));
-        if self.server.is_primary() && !is_down {
+        if self.role.is_verified_primary() && !is_down {
             self.wal.saw_primary = true;
         } else if is_down && (was_away || seen.state.pause.is_on() && self.requests.again.is_none()) {
             self.wal.saw_primary = false;
@@ -125,8 +134,8 @@ impl Core {
             Some(WalStatus::Reconnected(_)) => is_ahead || self.is_stalled(seen) && !is_held_up(seen),
             Some(WalStatus::Unchecked(_)) | None => is_ahead,
         };
-        if diverged && !self.wal.diverged && !self.hosts_guest(seen) {
-            self.wal.diverged = true;
+        if diverged && !self.copy.is_diverged && !self.hosts_guest(seen) {
+            self.copy.is_diverged = true;
             if is_reconnected && is_down {
                 self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so the data directory \
                  is treated as diverged");
@@ -134,7 +143,7 @@ impl Core {
             self.actions
                 .error(format!("this data directory has diverged: {DIVERGED}"));
         }
-        if self.wal.diverged {
+        if self.copy.is_diverged {
             self.replication.promise = None;
         }
     }
@@ -170,14 +179,15 @@ impl Core {
         // Data from before a major upgrade cannot be compared.
         let is_comparable = self.data.system_id() == seen.state.system_id;
         let is_down = self.process(seen) == Process::Down;
-        let why = "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence";
+        let why =
+            "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence";
         (is_unchecked && is_comparable && uses_data(agreed) && is_down && self.wal_end(seen).is_some())
             .then(|| Duty::Wait(why.to_owned()))
     }
 
     /// Why this copy is kept for an operator, if it is.
     pub(super) fn divergence(&self) -> Option<String> {
-        (self.wal.diverged && self.data.system_id().is_some()).then(|| DIVERGED.to_owned())
+        (self.copy.is_diverged && self.data.system_id().is_some()).then(|| DIVERGED.to_owned())
     }
 
     /// The end of the last whole record on disk, if it was read and no WAL was received or written since.
@@ -186,7 +196,7 @@ impl Core {
             return None;
         };
         match self.process(seen) {
-            _ if self.server.running.is_some() => None,
+            _ if self.role.epoch().is_some() => None,
             Process::Down => end,
             Process::Ending => None,
             // A primary's own WAL is not trusted while a server runs on it.
@@ -301,7 +311,7 @@ impl Core {
         let waits = seen
             .probe()
             .is_some_and(|probe| !probe.is_streaming() && probe.received > probe.replayed);
-        waits && self.standby.stall.served_ms(seen.now) >= STUCK_MS
+        waits && self.stall.served_ms(seen.now) >= STUCK_MS
     }
 
     /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
@@ -317,7 +327,10 @@ impl Core {
 
 /// Whether this duty runs a standby on the data, or replaces the data.
 fn uses_data(duty: &Duty) -> bool {
-    matches!(duty, Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..))
+    matches!(
+        duty,
+        Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
+    )
 }
 
 /// Whether replay waits because of a pause, a delay or a query.

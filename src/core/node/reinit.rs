@@ -1,0 +1,126 @@
+//! The reinitialization of this node: an operator's request for a new copy of the data, or the rewind of a standby leader.
+//!
+//! The request is in memory only for as long as the old data is intact, so that it can be canceled. The part that must outlast the
+//! daemon goes to the ledger together with the first change of the data. How a standby cluster is rebuilt is in `rebuild.rs`.
+
+use super::Core;
+use super::data::DataDirStatus;
+use super::ledger::Facts;
+use super::observation::Observation;
+use super::operation::{Operation, Slot};
+use super::rebuild::why_no_rebuild;
+use crate::cluster::{ClusterRole, EpochClaim, RequestResult, ResultCode};
+use crate::decide::duty::Data;
+
+/// The request for a new copy of the data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ReinitRequest {
+    /// Whether to replace the data although it is intact.
+    pub(super) is_pending: bool,
+    /// Whether to copy from the primary, even if a standby is preferred.
+    pub(super) from_leader: bool,
+    /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.
+    pub(super) rebuilds: bool,
+    /// Whether its data may have acknowledged commits that the upstream cluster lacks, and is kept.
+    pub(super) keeps_old: bool,
+    /// The upstream's system identifier at the time of the request, if it differs from the agreed one.
+    pub(super) upstream_id: Option<u64>,
+}
+
+impl ReinitRequest {
+    /// The rebuild that is in the ledger. Without one, a system identifier there only marks the data as a copy that is not agreed.
+    pub(super) fn recorded(ledger: &Facts) -> Self {
+        Self {
+            rebuilds: ledger.rebuilds,
+            keeps_old: ledger.keeps_old,
+            upstream_id: ledger.upstream_id.filter(|_| ledger.rebuilds),
+            ..Self::default()
+        }
+    }
+
+    /// Puts the rebuild into the ledger.
+    pub(super) fn record(self, ledger: &mut Facts) {
+        ledger.rebuilds = self.rebuilds;
+        ledger.keeps_old = self.keeps_old;
+        ledger.upstream_id = self.upstream_id;
+    }
+}
+
+impl Core {
+    /// Replaces the data of a replica by a new copy.
+    pub(super) fn reinitialize(
+        &mut self,
+        force: bool,
+        from_leader: bool,
+        seen: &Observation,
+    ) -> RequestResult {
+        let why = if let Some(why) = why_no_rebuild(seen) {
+            Some(why)
+        } else if !has_source(seen) {
+            Some("Cluster has no leader, can not reinitialize".to_owned())
+        } else if seen.is_holder() && seen.elsewhere().is_none() {
+            Some("I am the leader, can not reinitialize".to_owned())
+        } else if !seen.has_postgres() {
+            Some("a witness holds no data".to_owned())
+        } else if let Some(foreign) = self.data.foreign.clone() {
+            Some(foreign)
+        } else {
+            let action = self.blocking_operation().filter(|_| !force);
+            action.map(|action| format!("{action} already in progress"))
+        };
+        if let Some(why) = why {
+            return RequestResult::text(ResultCode::Unavailable, why);
+        }
+        self.actions.info("reinitialization requested by an operator");
+        if self.under_way.main().is_some_and(Operation::may_abort) {
+            self.abort(Slot::Main);
+        }
+        self.end_restart(Some("reinitialization was requested".to_owned()));
+        self.retries.forget_clones();
+        let has_own_wal = seen.elsewhere().is_some() && seen.state.handover.role == ClusterRole::Demoted;
+        let needs_consent = matches!(self.upstream_divergence(seen), Some((_, false)));
+        self.reinit = ReinitRequest {
+            is_pending: true,
+            from_leader,
+            rebuilds: seen.elsewhere().is_some(),
+            keeps_old: self.reinit.keeps_old || has_own_wal || needs_consent,
+            upstream_id: seen.foreign_upstream().map(|server| server.system_id),
+        };
+        self.mark_for_reinit();
+        RequestResult::text(ResultCode::Done, "reinitialize started")
+    }
+
+    /// Gives the data up for the copy that an operator has asked for.
+    pub(super) fn mark_for_reinit(&mut self) {
+        if self.reinit.is_pending {
+            self.data.data = Data::Broken("an operator requested reinitialization".to_owned());
+        }
+    }
+
+    /// Keeps data that was given up for a new copy, but is whole yet, if there is no primary any more to copy from: it may be the
+    /// best that is left.
+    pub(super) fn cancel_sourceless_reinit(&mut self, seen: &Observation) {
+        let is_whole = self.ledger.doing.is_none() && self.under_way.is_idle();
+        if self.reinit.is_pending && is_whole && !has_source(seen) {
+            self.reinit = ReinitRequest {
+                from_leader: self.reinit.from_leader,
+                keeps_old: self.reinit.keeps_old,
+                ..ReinitRequest::recorded(&self.ledger)
+            };
+            self.data = DataDirStatus::default();
+            self.actions
+            .warn("reinitialization canceled: no primary is reachable, and this data may be needed. Hint: repeat it when one is running");
+        }
+    }
+}
+
+/// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.
+fn has_source(seen: &Observation) -> bool {
+    if seen.is_holder() {
+        return !seen.is_upstream_unreachable();
+    }
+    seen.holder_report().is_some_and(|(holder, age_ms, held)| {
+        let has_ended = matches!(holder.report.epoch_claim, EpochClaim::Ended { epoch, .. } if epoch == held);
+        age_ms < seen.state.ttl_ms && !has_ended
+    })
+}
