@@ -10,6 +10,7 @@
 #[cfg(test)]
 extern crate self as matriarch_core;
 
+pub mod backoff;
 pub mod cluster;
 pub mod config;
 pub mod decide;

@@ -18,6 +18,7 @@
 use super::rules::{Verdict, healthy_epoch};
 use super::switchover::{self, choose_candidate};
 use super::view::View;
+use crate::backoff::Backoff;
 use crate::cluster::{
     ArchiveReport, Epoch, Lsn, Member, MemberName, Moment, Origin, Timeline, WalEnd, WalFile,
 };
@@ -27,8 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SURVEY_MS: (u64, u64) = (10_000, 60_000);
 /// Maximum number of timelines that one search looks up.
 const SURVEY_TIMELINES: u32 = 256;
-/// Shortest and longest pause before a file that could not be archived is tried again, ms.
-const RETRY_MS: (u64, u64) = (2_000, 60_000);
+/// Pause before a file that could not be archived is tried again.
+const RETRY: Backoff = Backoff::new(2_000, 60_000);
 /// Attempts after which such a file is reported. Before that, the member that has it may still be reconnecting.
 const REPORTED_AFTER: u32 = 3;
 /// Pause before a switchover for a timeline collision is repeated after it was cancelled, ms.
@@ -570,7 +571,7 @@ impl Backlog {
         Status::Blocked {
             by,
             attempts: before.saturating_add(1),
-            retry_at: now.plus((RETRY_MS.0 << before.min(8)).min(RETRY_MS.1)),
+            retry_at: now.plus(RETRY.pause_ms(before)),
         }
     }
 

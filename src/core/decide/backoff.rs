@@ -1,27 +1,25 @@
 //! Backoff after a failed promotion: the node is passed over for a while, so that another one is promoted. The time
 //! is short at first, because this node may be the only one that has all commits, and the cause may be gone soon.
 
+use crate::backoff::Backoff;
 use crate::cluster::Moment;
 
-/// Backoff after the first failure; doubles with each further one.
-const FIRST_MS: u64 = 1_000;
-/// Longest backoff.
-const LONGEST_MS: u64 = 60_000;
+/// The time without promotion after consecutive failures.
+const BACKOFF: Backoff = Backoff::new(1_000, 60_000);
 
 /// Whether this node is passed over for promotion, and why.
 #[derive(Clone, Debug, Default)]
-pub struct Backoff {
+pub struct PromotionBackoff {
     why: String,
     until: Moment,
     failures: u32,
 }
 
-impl Backoff {
+impl PromotionBackoff {
     /// Records a failed promotion.
     pub fn failed(&mut self, why: String, now: Moment) {
-        let twice = self.failures.min(10);
+        self.until = now.plus(BACKOFF.pause_ms(self.failures));
         self.failures = self.failures.saturating_add(1);
-        self.until = now.plus((FIRST_MS << twice).min(LONGEST_MS));
         self.why = why;
     }
 
@@ -48,7 +46,7 @@ mod tests {
 
     #[test]
     fn the_backoff_doubles_with_each_consecutive_failure_up_to_a_minute() {
-        let mut spared = Backoff::default();
+        let mut spared = PromotionBackoff::default();
         let start = Moment(1_000_000);
         assert_eq!(spared.why(start), None);
         for expected in [1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 60_000, 60_000] {

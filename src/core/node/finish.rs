@@ -7,20 +7,21 @@ use super::observation::Observation;
 use super::operation::{Kind, Operation, OperationResult};
 use super::role::LocalRole;
 use super::slots::SlotWork;
+use crate::backoff::Backoff;
 use crate::cluster::{Epoch, Failure, Fork};
 use crate::decide::duty::Data;
 use crate::postgres::WalOnDisk;
 
 /// Pause before a failed operation is repeated, ms.
 const RETRY_MS: u64 = 1_000;
-/// Longest pause before a copy that failed repeatedly (it may not fit on the disk) is tried again, ms.
-const COPY_RETRY_MS: u64 = 60_000;
+/// Pause before a copy that failed (it may not fit on the disk) is tried again.
+const COPY_RETRY: Backoff = Backoff::new(RETRY_MS, 60_000);
 /// The pause instead, once so many copies have failed and the last failure is permanent: other sources have been tried by then.
 /// `matriarch reinit` ends it.
 const PERMANENT_RETRY_MS: u64 = 600_000;
 const PERMANENT_AFTER: u32 = 3;
-/// Longest pause before an unavailable data directory is inspected again, ms.
-const INSPECT_RETRY_MS: u64 = 5_000;
+/// Pause before an unavailable data directory is inspected again.
+const INSPECT_RETRY: Backoff = Backoff::new(RETRY_MS, 5_000);
 /// Pause before a standby's slot maintenance is repeated, ms; it is not urgent.
 const TIDY_RETRY_MS: u64 = 10_000;
 /// Pause before logical slots are copied again, ms: it takes a restart of the standby.
@@ -142,7 +143,7 @@ impl Core {
         if self.data.unavailable.as_ref() != Some(&why) {
             self.actions.warn(why.clone());
         }
-        let pause_ms = doubled(self.retries.unreadable).min(INSPECT_RETRY_MS);
+        let pause_ms = INSPECT_RETRY.pause_ms(self.retries.unreadable);
         self.retries.postpone(Kind::Inspect, seen.now.plus(pause_ms));
         self.retries.unreadable = self.retries.unreadable.saturating_add(1);
         self.server.trouble = Some(why.clone());
@@ -307,7 +308,7 @@ impl Core {
                     self.retries.copies += 1;
                     if self.retries.clones > 0 {
                         // Copies that complete and never stream burden their source, too.
-                        let pause_ms = doubled(self.retries.clones).min(COPY_RETRY_MS);
+                        let pause_ms = COPY_RETRY.pause_ms(self.retries.clones);
                         self.retries.postpone(Kind::Clone, seen.now.plus(pause_ms));
                     }
                     self.retries.clones = self.retries.clones.saturating_add(1);
@@ -383,13 +384,8 @@ impl Core {
             Operation::CopySlots { .. } => return COPY_SLOTS_RETRY_MS,
             _ => return RETRY_MS,
         }
-        let pause_ms = doubled(self.retries.failed_copies);
+        let pause_ms = COPY_RETRY.pause_ms(self.retries.failed_copies);
         self.retries.failed_copies = self.retries.failed_copies.saturating_add(1);
-        pause_ms.min(COPY_RETRY_MS)
+        pause_ms
     }
-}
-
-/// The pause after so many earlier failures, ms; the caller applies its limit.
-fn doubled(failures: u32) -> u64 {
-    RETRY_MS << failures.min(6)
 }

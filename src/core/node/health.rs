@@ -11,8 +11,9 @@
 //! reason and recovers by itself. The disk is checked beside the loop, one check at a time: a disk that does not answer
 //! blocks one thread, and counts as unusable.
 
+use crate::backoff::Backoff;
 use crate::cluster::{Failure, Moment, transient};
-use crate::decide::backoff::Backoff;
+use crate::decide::backoff::PromotionBackoff;
 use crate::postgres::Tablespace;
 use std::collections::VecDeque;
 use std::path::Path;
@@ -20,10 +21,9 @@ use std::path::Path;
 /// Unexpected ends of PostgreSQL within [`WINDOW_MS`] that make the node unfit.
 const ENDS: usize = 3;
 const WINDOW_MS: u64 = 60_000;
-/// Time without promotion and without start after that many ends, ms. It doubles with each further one up to
-/// [`SPARED_MS`], because the cause may pass, and this node may be the only one with all data.
-const FIRST_MS: u64 = 5_000;
-const SPARED_MS: u64 = 20_000;
+/// Time without promotion and without start after that many ends, and after each further one. It stays short, because the cause
+/// may pass, and this node may be the only one with all data.
+const CRASH_BACKOFF: Backoff = Backoff::new(5_000, 20_000);
 /// Interval of disk checks while PostgreSQL runs, and while the disk is unusable, ms.
 const LOOK_MS: u64 = 2_000;
 const AGAIN_MS: u64 = 5_000;
@@ -61,7 +61,7 @@ pub struct DiskCheck {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// Time without promotion after a failed one.
-    pub(super) spared: Backoff,
+    pub(super) spared: PromotionBackoff,
     /// The tablespaces found by the last check.
     pub(super) tablespaces: Vec<Tablespace>,
     /// The last check found the disk full of WAL that is not archived.
@@ -189,7 +189,7 @@ impl Health {
         }
         let last = self.ends.back()?;
         let further = self.ends.len().checked_sub(ENDS)?;
-        let spared_ms = (FIRST_MS << further.min(10)).min(SPARED_MS);
+        let spared_ms = CRASH_BACKOFF.pause_ms(u32::try_from(further).unwrap_or(u32::MAX));
         (now.since(*last) < spared_ms).then(|| {
             format!(
                 "PostgreSQL exited unexpectedly {} times within a minute (last exit: {})",
@@ -254,14 +254,14 @@ mod tests {
             "PostgreSQL exited unexpectedly 3 times within a minute (last exit: was killed by signal 6)"
         );
         assert_eq!(
-            health.stuck(at(2_000 + FIRST_MS + 100)),
+            health.stuck(at(2_000 + CRASH_BACKOFF.first_ms + 100)),
             None,
             "it is tried again"
         );
         for (pid, ms, spared_ms) in [
-            (4, 40_000, 2 * FIRST_MS),
-            (5, 50_000, SPARED_MS),
-            (6, 51_000, SPARED_MS),
+            (4, 40_000, 2 * CRASH_BACKOFF.first_ms),
+            (5, 50_000, CRASH_BACKOFF.max_ms),
+            (6, 51_000, CRASH_BACKOFF.max_ms),
         ] {
             run_once(&mut health, pid, false, ms);
             // `run_once` ends it a moment later.

@@ -4,6 +4,7 @@
 use super::failsafe::FailsafePromise;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
+use crate::backoff::Backoff;
 use crate::cluster::{
     Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
 };
@@ -23,8 +24,8 @@ const HURRY_MS: u64 = 250;
 /// primary keeps their catalog rows.
 const SHORT_RESTART_MS: u64 = 60_000;
 
-/// Bounds of the pause between two restarts for logical slots, ms.
-const RESTART_PAUSE_MS: (u64, u64) = (2_000, 600_000);
+/// The pause between two restarts for logical slots.
+const RESTART_PAUSE: Backoff = Backoff::new(2_000, 600_000);
 
 /// State of the slot maintenance.
 #[derive(Debug, Default)]
@@ -309,13 +310,9 @@ impl SlotKeeper {
     /// Records that this restart begins. Copies that are lost again and again must not keep the standby down: the pause doubles.
     pub(super) fn restarts(&mut self, now: Moment) {
         let (at, pause_ms) = self.last_restart;
-        let (least, most) = RESTART_PAUSE_MS;
-        let pause_ms = if now.since(at) > 2 * most {
-            least
-        } else {
-            2 * pause_ms
-        };
-        self.last_restart = (now, pause_ms.clamp(least, most));
+        let is_recent = now.since(at) <= 2 * RESTART_PAUSE.max_ms;
+        let previous_ms = if is_recent { pause_ms } else { 0 };
+        self.last_restart = (now, RESTART_PAUSE.next_ms(previous_ms));
     }
 
     /// Whether a logical slot would serve its subscriber after a promotion. The last maintenance may be seconds old, so the

@@ -6,6 +6,7 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Before, Operation, OperationResult, Slot, TargetWork};
+use crate::backoff::Backoff;
 use crate::cluster::{Failure, MemberProgress, Moment, Revision, permanent, transient};
 use crate::decide::duty::Data;
 use crate::procedure::upgrade::duty::{Local, Purpose, TargetDuty, TargetObservation, TargetOutcome, duty};
@@ -17,10 +18,10 @@ const CHECK_MS: u64 = 1_000;
 const CHECKPOINT_MS: u64 = 100;
 /// How long the machine is left to the instance that has just taken over, ms. Slots keep what the other one misses.
 const REST_MS: u64 = 1_500;
-/// Pause after a first failure, ms.
-const RETRY_MS: u64 = 2_000;
+/// Pause after a failure.
+const RETRY: Backoff = Backoff::new(2_000, 32_000);
 /// The same if the failure is permanent, or the next attempt copies the data.
-const SLOW_RETRY_MS: u64 = 20_000;
+const SLOW_RETRY: Backoff = Backoff::new(20_000, 320_000);
 /// After so many failed copies of the primary, an error counts as permanent.
 const BUILDS: u32 = 3;
 /// How long a standby's target may be without a stream until it is cloned again, ms: the WAL that it needs may be gone.
@@ -65,12 +66,12 @@ impl TargetStatus {
     }
 
     fn fail(&mut self, why: Failure, is_expensive: bool, now: Moment) {
-        let first_ms = if is_expensive || why.is_permanent() {
-            SLOW_RETRY_MS
+        let backoff = if is_expensive || why.is_permanent() {
+            SLOW_RETRY
         } else {
-            RETRY_MS
+            RETRY
         };
-        self.due = now.plus(first_ms << self.failures.min(4));
+        self.due = now.plus(backoff.pause_ms(self.failures));
         self.failures = self.failures.saturating_add(1);
         (self.is_current, self.progress) = (
             false,
