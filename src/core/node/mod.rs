@@ -66,6 +66,7 @@ mod status_messages;
 mod target;
 #[cfg(test)]
 mod tests;
+mod upstream;
 mod wal_check;
 
 pub use action::{Action, Event, Unfit};
@@ -382,7 +383,7 @@ impl Core {
         self.take_in(seen)?;
         self.run_self_tests(seen);
         let (runs_epoch, serves) = (self.role.epoch().is_some(), self.role.is_verified_primary());
-        let leads = serves || seen.elsewhere().is_some();
+        let leads = serves || seen.is_standby_leader();
         let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
         self.actions.call_back(due);
         self.compare_settings(seen);

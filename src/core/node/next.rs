@@ -6,6 +6,7 @@ use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
 use super::role::LocalRole;
+use super::upstream::Upstream;
 use crate::cluster::{
     AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, Quorum, RewindSource, Role, Timeline,
 };
@@ -229,7 +230,7 @@ impl Core {
             (Duty::Follow(_) | Duty::StandbyWithoutUpstream, Process::Up(Some(Role::Replica)))
                 if !again.begun =>
             {
-                let wanted = self.configuration(seen, seen.upstream().as_ref());
+                let wanted = self.configuration(seen, seen.upstream_endpoint().as_ref());
                 let timeout_s = again.timeout_s.unwrap_or(wanted.settings.primary_start_timeout_s);
                 Some(Operation::RestartStandby { wanted, timeout_s })
             }
@@ -479,8 +480,9 @@ impl Core {
         if let Some(stop) = self.fetch_wal_again(seen).or_else(|| self.restart_stalled(seen)) {
             return Some(stop);
         }
-        let upstream = seen.upstream();
-        if upstream.is_none() && !seen.has_no_upstream() && seen.elsewhere().is_none() {
+        let upstream = seen.upstream_endpoint();
+        // A standby leader runs even if the node file permits none of its hosts.
+        if upstream.is_none() && !matches!(seen.upstream(), Upstream::Remote | Upstream::Archive) {
             return None;
         }
         let wanted = self.configuration(seen, upstream.as_ref());
@@ -569,7 +571,7 @@ impl Core {
     /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.
     fn start_without_upstream(&self, seen: &Observation) -> Option<Operation> {
         let starts = self.process(seen) == Process::Down && self.retries.may(Kind::Start, seen.now);
-        starts.then(|| Operation::StartStandby(self.configuration(seen, seen.upstream().as_ref())))
+        starts.then(|| Operation::StartStandby(self.configuration(seen, seen.upstream_endpoint().as_ref())))
     }
 
     /// Stops a running server cleanly. Then the end of its WAL is read from disk, and the duty is decided again.
@@ -624,7 +626,7 @@ impl Core {
             return Some(Step::Begin(archive));
         }
         let methods = seen
-            .elsewhere()
+            .followed_cluster()
             .map(|elsewhere| elsewhere.replica_methods.clone());
         let (asked, removes) = (&self.reinit, seen.effective.remove_on_diverged_timelines);
         let diverged = self.data.data != Data::Absent && !asked.is_pending;
@@ -636,7 +638,7 @@ impl Core {
         let Some(primary) = seen.primary_endpoint(false) else {
             return self.restore_data(seen, methods.unwrap_or_default(), why);
         };
-        let sources = match asked.from_leader || seen.elsewhere().is_some() {
+        let sources = match asked.from_leader || seen.is_standby_leader() {
             true => vec![primary],
             false => seen.clone_sources(primary),
         };
@@ -657,7 +659,7 @@ impl Core {
             },
             keeps_old,
             slot: seen
-                .elsewhere()
+                .followed_cluster()
                 .filter(|_| rebuilds)
                 .and_then(|elsewhere| elsewhere.slot.clone()),
             may_remove: asked.is_pending || removes == Some(true),
@@ -677,7 +679,7 @@ impl Core {
 
     /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
     fn restore_data(&self, seen: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
-        let awaits_nobody = self.primary.is_gone(seen.now) || seen.has_no_upstream();
+        let awaits_nobody = self.primary.is_gone(seen.now) || seen.follows_archive();
         let is_due = self.data.data == Data::Absent && awaits_nobody && seen.restores_alone();
         let from = Source {
             at: None,
@@ -720,7 +722,7 @@ fn is_blocked(seen: &Observation) -> bool {
 
 fn may_be_synchronous(seen: &Observation) -> bool {
     let member = seen.state.member(&seen.config.name);
-    seen.state.sync.is_on() && !seen.has_no_upstream() && member.is_some_and(may_acknowledge)
+    seen.state.sync.is_on() && !seen.follows_archive() && member.is_some_and(may_acknowledge)
 }
 
 fn is_replay_paused(seen: &Observation) -> bool {

@@ -2,8 +2,8 @@
 
 use super::answer::LeaderAnswer;
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Monitoring, Report, Role, Settings, StandbyCluster,
-    State, Timeline, VipStatus,
+    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Monitoring, Report, Role, Settings, State,
+    Timeline, VipStatus,
 };
 use crate::config::{Config, Effective};
 use crate::decide::duty::Process;
@@ -226,7 +226,7 @@ impl Observation {
     /// Address of the primary, if its newest report is recent and shows that it serves; with `checkpointed`, only after its
     /// first checkpoint. If the primary is gone, no WAL is doubted and no data is replaced.
     pub(super) fn primary_endpoint(&self, checkpointed: bool) -> Option<Endpoint> {
-        if self.elsewhere().is_some() {
+        if self.is_standby_leader() {
             return self.remote_endpoint();
         }
         let (seen, age_ms, epoch) = self.holder_report()?;
@@ -243,100 +243,6 @@ impl Observation {
     pub(super) fn agreed_primary(&self) -> Option<(Epoch, Endpoint)> {
         let (holder, epoch) = self.state.primacy.held()?;
         Some((epoch, self.state.member(holder)?.info.postgres.clone()?))
-    }
-
-    /// The cluster that this node follows as the leader of a standby cluster.
-    pub(super) fn elsewhere(&self) -> Option<&StandbyCluster> {
-        let leads = self.state.primacy.is_standby() && self.is_holder();
-        self.settings.standby_cluster.as_ref().filter(|_| leads)
-    }
-
-    /// The server of the other cluster that was chosen, unless it cannot be followed.
-    pub(super) fn remote(&self) -> Option<&RemoteServer> {
-        self.remote
-            .as_deref()
-            .filter(|server| server.belongs_to(self.state.system_id))
-    }
-
-    /// The server that a standby leader has chosen, if its system identifier is not the agreed one.
-    pub(super) fn foreign_upstream(&self) -> Option<&RemoteServer> {
-        let server = self.elsewhere().and(self.remote.as_deref());
-        server.filter(|server| !server.belongs_to(self.state.system_id))
-    }
-
-    /// Whether this node is a standby leader to which none of the configured servers has answered in the last poll.
-    pub(super) fn is_upstream_unreachable(&self) -> bool {
-        let has_host = self.elsewhere().is_some_and(|elsewhere| elsewhere.host.is_some());
-        has_host && !self.remote.as_ref().is_some_and(|server| server.is_reachable)
-    }
-
-    /// The server of the other cluster that was chosen. Until one has answered, all that the node file permits, as one address of
-    /// which libpq takes the first that answers.
-    fn remote_endpoint(&self) -> Option<Endpoint> {
-        let servers = self.config.upstream_servers(&self.settings);
-        let chosen = self.remote.as_ref().map(|server| server.endpoint.clone());
-        chosen.filter(|chosen| servers.contains(chosen)).or_else(|| {
-            servers.into_iter().reduce(|all, next| Endpoint {
-                host: format!("{},{}", all.host, next.host),
-                ..all
-            })
-        })
-    }
-
-    /// Whether this node streams from nobody, and follows by its `restore_command`.
-    pub(super) fn has_no_upstream(&self) -> bool {
-        let elsewhere = self.elsewhere().map(|elsewhere| elsewhere.host.is_none());
-        elsewhere.unwrap_or(self.config.tags.nostream)
-    }
-
-    /// The address that this standby streams from: its source, else the agreed primary, whether or not it serves, if it is another
-    /// node.
-    pub(super) fn upstream(&self) -> Option<Endpoint> {
-        if self.has_no_upstream() {
-            return None;
-        }
-        if self.elsewhere().is_some() {
-            return self.remote_endpoint();
-        }
-        if let Some(source) = self.source() {
-            return self.state.member(source)?.info.postgres.clone();
-        }
-        let (holder, _) = self.state.primacy.held()?;
-        let holder = Some(holder).filter(|holder| **holder != self.config.name)?;
-        self.state.member(holder)?.info.postgres.clone()
-    }
-
-    /// The standby that this one streams from by its tag `replicatefrom`: only while that one follows the primary, and does not
-    /// itself depend on this node.
-    pub(super) fn source(&self) -> Option<&MemberName> {
-        let (_, epoch) = self.state.primacy.held()?;
-        let wanted = self.config.tags.replicatefrom.clone()?;
-        let source = self.state.members.get_key_value(&wanted).map(|(name, _)| name)?;
-        let age_ms = self.now.since(self.answer.at);
-        let seen = self
-            .answer
-            .digest
-            .iter()
-            .find(|seen| seen.report.member() == source)?;
-        let follows = view::streams(&seen.report, epoch) || view::restores(&seen.report);
-        (follows && seen.age_ms + age_ms < STALE_MS && !self.depends_on_this(source)).then_some(source)
-    }
-
-    /// Whether this member streams from this node, directly or by way of others.
-    fn depends_on_this(&self, member: &MemberName) -> bool {
-        let mut next = member.clone();
-        for _ in 0..self.state.members.len() {
-            match self
-                .state
-                .member(&next)
-                .and_then(|member| member.info.tags.replicatefrom.clone())
-            {
-                Some(from) if from == self.config.name => return true,
-                Some(from) => next = from,
-                None => return false,
-            }
-        }
-        true
     }
 
     /// Tablespaces of the server at this address, from the last report of its node.

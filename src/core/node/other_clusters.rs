@@ -74,18 +74,15 @@ impl Core {
         let report = RemoteReport {
             followers: followers.collect(),
             survey: seen.survey.clone(),
-            upstream: seen
-                .elsewhere()
-                .and(seen.remote.as_ref())
-                .map(|server| UpstreamReport {
-                    endpoint: server.endpoint.clone(),
-                    system_id: server.system_id,
-                    is_primary: server.is_primary,
-                    is_reachable: server.is_reachable,
-                    age_ms: seen.now.since(server.asked_at),
-                    end: server.end,
-                    rewind: server.rewind,
-                }),
+            upstream: seen.chosen_remote().map(|server| UpstreamReport {
+                endpoint: server.endpoint.clone(),
+                system_id: server.system_id,
+                is_primary: server.is_primary,
+                is_reachable: server.is_reachable,
+                age_ms: seen.now.since(server.asked_at),
+                end: server.end,
+                rewind: server.rewind,
+            }),
             demotion: self.demotion(seen),
         };
         (report != RemoteReport::default()).then(|| Box::new(report))

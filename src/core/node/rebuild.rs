@@ -39,7 +39,7 @@ impl Core {
             && seen
                 .remote()
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
-        if seen.elsewhere().is_none() || is_rebuilt {
+        if !seen.is_standby_leader() || is_rebuilt {
             (self.reinit.rebuilds, self.reinit.upstream_id) = (false, None);
             self.reinit.keeps_old &= self.reinit.is_pending;
             self.record(|facts| (facts.rebuilds, facts.keeps_old) = (false, false));
@@ -48,10 +48,7 @@ impl Core {
 
     /// The warning of a standby leader that can never follow the other cluster's primary.
     pub(super) fn divergence_warning(&self, seen: &Observation) -> Option<String> {
-        let (remote, expected) = (
-            seen.elsewhere().and(seen.remote.as_ref())?,
-            self.expected_system_id(seen),
-        );
+        let (remote, expected) = (seen.chosen_remote()?, self.expected_system_id(seen));
         if let Some(expected) = expected.filter(|expected| *expected != remote.system_id) {
             return Some(format!(
                 "this standby cluster receives no WAL: upstream server {} (PostgreSQL {}) has system identifier {}, expected \
@@ -87,7 +84,7 @@ impl Core {
 
     /// Why this standby leader cannot follow the upstream primary, and whether its own WAL may be discarded without consent.
     pub(super) fn upstream_divergence(&self, seen: &Observation) -> Option<(String, bool)> {
-        let (section, remote) = seen.elsewhere().zip(seen.remote())?;
+        let (section, remote) = seen.followed_cluster().zip(seen.remote())?;
         (self.data.system_id() == Some(remote.system_id)).then_some(())?;
         let end = match self.process(seen) {
             Process::Down => self.wal_end(seen)?,
@@ -121,9 +118,12 @@ impl Core {
     /// Replaces a standby leader's duty to follow by a rewind, where that needs no consent. As in any rebuild it keeps the lead, and the
     /// other members keep their data until it follows again.
     pub(super) fn rewind_to_upstream(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
-        let (Duty::Follow(me), Some(_)) = (agreed, seen.elsewhere()) else {
+        let Duty::Follow(me) = agreed else {
             return None;
         };
+        if !seen.is_standby_leader() {
+            return None;
+        }
         if let Some(Operation::Rewind { why, .. }) = self.under_way.main() {
             return Some(Duty::Rewind(me.clone(), why.clone()));
         }
@@ -139,7 +139,7 @@ impl Core {
 
     /// Begins a rebuild when a standby leader's duty is to rewind, and withdraws it if that duty ends before the data was changed.
     pub(super) fn watch_upstream_rewind(&mut self, seen: &Observation) {
-        if seen.elsewhere().is_none() {
+        if !seen.is_standby_leader() {
             return;
         }
         let is_rewinding = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
@@ -156,7 +156,7 @@ impl Core {
         let local = seen.probe().and_then(|probe| probe.timeline);
         let remote = seen.remote().filter(|remote| remote.is_primary);
         // A cluster that follows through the archive alone has no server to compare with.
-        let is_current = seen.has_no_upstream() || remote.map(|remote| remote.end.timeline) == local;
+        let is_current = seen.follows_archive() || remote.map(|remote| remote.end.timeline) == local;
         let follows = !self.reinit.is_pending && local.is_some() && is_current;
         let phase = if follows {
             Rebuild::Following
@@ -170,7 +170,7 @@ impl Core {
 /// In a standby cluster: the upstream primary, and whether this node can be rewound from it. The other members use it too, because
 /// pg_rewind needs a primary, but only while it is on the agreed timeline.
 pub(super) fn rewind_source(seen: &Observation) -> Option<(crate::cluster::Endpoint, RewindSource)> {
-    if seen.elsewhere().is_some() {
+    if seen.is_standby_leader() {
         return seen
             .remote()
             .map(|server| (server.endpoint.clone(), server.rewind));
@@ -184,7 +184,7 @@ pub(super) fn rewind_source(seen: &Observation) -> Option<(crate::cluster::Endpo
 
 /// Why this standby leader must not be reinitialized now; `None` on every other member.
 pub(super) fn why_no_rebuild(seen: &Observation) -> Option<String> {
-    let elsewhere = seen.elsewhere()?;
+    let elsewhere = seen.followed_cluster()?;
     if seen.is_upstream_unreachable() {
         return Some(
             "no server of the upstream cluster is reachable. Hint: check standby_cluster.host, and the PostgreSQL log of the \

@@ -58,7 +58,7 @@ impl Core {
             Some(why)
         } else if !has_source(seen) {
             Some("Cluster has no leader, can not reinitialize".to_owned())
-        } else if seen.is_holder() && seen.elsewhere().is_none() {
+        } else if seen.is_holder() && !seen.is_standby_leader() {
             Some("I am the leader, can not reinitialize".to_owned())
         } else if !seen.has_postgres() {
             Some("a witness holds no data".to_owned())
@@ -77,12 +77,12 @@ impl Core {
         }
         self.end_restart(Some("reinitialization was requested".to_owned()));
         self.retries.forget_clones();
-        let has_own_wal = seen.elsewhere().is_some() && seen.state.handover.role == ClusterRole::Demoted;
+        let has_own_wal = seen.is_standby_leader() && seen.state.handover.role == ClusterRole::Demoted;
         let needs_consent = matches!(self.upstream_divergence(seen), Some((_, false)));
         self.reinit = ReinitRequest {
             is_pending: true,
             from_leader,
-            rebuilds: seen.elsewhere().is_some(),
+            rebuilds: seen.is_standby_leader(),
             keeps_old: self.reinit.keeps_old || has_own_wal || needs_consent,
             upstream_id: seen.foreign_upstream().map(|server| server.system_id),
         };

@@ -121,7 +121,7 @@ pub(super) fn wanted(
     alone: bool,
 ) -> DesiredConfig {
     let me = &seen.config.name;
-    let elsewhere = seen.elsewhere();
+    let elsewhere = seen.followed_cluster();
     let upstream_role = seen
         .remote()
         .and_then(|server| Some(server.cluster.as_ref()?.role));
@@ -162,7 +162,7 @@ pub(super) fn wanted(
 /// the synchronous set, because a new name means a new connection, and PostgreSQL then sends the whole WAL segment again.
 fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
     let me = &seen.config.name;
-    if let Some(section) = seen.elsewhere().and(seen.config.postgresql.as_ref()) {
+    if let Some(section) = seen.followed_cluster().and(seen.config.postgresql.as_ref()) {
         return Some(crate::decide::remote::leader_alias(me, &section.connect));
     }
     let sync = &seen.state.sync;

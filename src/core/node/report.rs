@@ -54,7 +54,7 @@ fn cannot_load_quorum(seen: &Observation) -> Option<String> {
 /// Reports upstream hosts that the node file does not permit. That is critical if it leaves a standby leader without any.
 fn unlisted_upstream(seen: &Observation) -> Option<(Code, String)> {
     let text = seen.config.unlisted_upstream(&seen.settings)?;
-    match seen.elsewhere().is_some() && seen.upstream().is_none() {
+    match seen.is_standby_leader() && seen.upstream_endpoint().is_none() {
         true => Some((Code::UpstreamNotFollowed, text)),
         false => Some((Code::SettingRejected, text)),
     }
@@ -497,7 +497,7 @@ impl Core {
         let streams = || seen.probe().is_some_and(|probe| probe.is_streaming());
         let state = match (&self.duty, seen.state.primacy.held()) {
             (Duty::Serve(epoch), _) if self.role.verified_epoch() == Some(*epoch) => IdleRole::Primary,
-            (Duty::Follow(_), _) if seen.elsewhere().is_some() => IdleRole::StandbyLeader,
+            (Duty::Follow(_), _) if seen.is_standby_leader() => IdleRole::StandbyLeader,
             (Duty::Follow(leader), _) if streams() => IdleRole::Standby(leader),
             (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => {
                 IdleRole::AwaitingBootstrap

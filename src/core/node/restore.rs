@@ -22,7 +22,7 @@ impl Core {
             .primary_oldest()
             .is_some_and(|(_, oldest)| has < Some(oldest));
         // The primary's oldest WAL says nothing about a standby that is the source.
-        let may_be_removed = is_removed || seen.source().is_some() || seen.state.primacy.is_standby();
+        let may_be_removed = is_removed || seen.cascade_source().is_some() || seen.state.primacy.is_standby();
         let is_due =
             may_be_removed && stall.ms(seen.now) >= REMOVED_MS || stall.served_ms(seen.now) >= ARCHIVE_MS;
         let is_needed = is_due || self.postmaster.needs_archive_in == Some(epoch);
@@ -33,7 +33,7 @@ impl Core {
     pub(super) fn restore_gate(&self, seen: &Observation) -> RestoreGate {
         let is_restored_alone = self.retries.copies > 0 && seen.restores_alone();
         let is_needed = self.postmaster.needs_archive_in.is_some()
-            || seen.has_no_upstream()
+            || seen.follows_archive()
             || is_restored_alone
             || self.copy.needs_archive();
         // With the other cluster's history file, a demoted primary would skip its own WAL after the fork, but keep the pages.
@@ -43,8 +43,8 @@ impl Core {
             && replayed < seen.state.inherited_wal.map(|end| end.lsn);
         match seen.state.timeline() {
             _ if !is_needed || seen.state.primacy.fencing().is_some() => RestoreGate::Closed,
-            Some(timeline) if seen.elsewhere().is_some() && replays_own => RestoreGate::UpTo(timeline),
-            _ if seen.elsewhere().is_some() => RestoreGate::Open,
+            Some(timeline) if seen.is_standby_leader() && replays_own => RestoreGate::UpTo(timeline),
+            _ if seen.is_standby_leader() => RestoreGate::Open,
             _ if seen.is_holder() => RestoreGate::Closed,
             timeline => timeline.map_or(RestoreGate::Open, RestoreGate::UpTo),
         }

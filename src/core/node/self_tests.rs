@@ -243,7 +243,7 @@ impl SelfTester {
             checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
             checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
         }
-        let streams = !seen.is_holder() && !seen.has_no_upstream() && seen.source().is_none();
+        let streams = !seen.is_holder() && !seen.follows_archive() && seen.cascade_source().is_none();
         let Some((holder, primary)) = seen
             .state
             .primacy

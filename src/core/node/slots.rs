@@ -191,7 +191,7 @@ impl SlotKeeper {
     ) -> Option<SlotWork> {
         let slots = self.needed(seen, false);
         let permanent = permanent(seen, false);
-        let source = seen.source().unwrap_or(&seen.config.name);
+        let source = seen.cascade_source().unwrap_or(&seen.config.name);
         let kept = seen.agreed_primary();
         let kept = kept
             .filter(|(epoch, _)| pledge.is_for(*epoch, seen.now))
@@ -428,7 +428,7 @@ fn permanent(seen: &Observation, is_primary: bool) -> BTreeMap<String, Permanent
     }
     let own = slot_name(me.as_str());
     // What follows by the archive alone, directly or not, tells the primary of no catalog rows that it needs.
-    let source = seen.source().and_then(|source| seen.state.member(source));
+    let source = seen.cascade_source().and_then(|source| seen.state.member(source));
     let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.nostream);
     let mut slots = seen.settings.slots.clone();
     slots.retain(|name, slot| *name != own && !(is_apart && *slot != PermanentSlot::Physical));

@@ -13,6 +13,7 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
+use super::upstream::Upstream;
 use crate::cluster::{Epoch, Lsn, Moment, PostgresState, Report};
 use crate::decide::duty::{Data, Duty};
 use crate::postgres::Probe;
@@ -190,7 +191,7 @@ impl Core {
             && probe.awaits_wal
             && self.tests.results.problems.is_empty()
             && self.wal_status(seen).is_none()
-            && !(seen.is_holder() || seen.has_no_upstream() || seen.source().is_some())
+            && matches!(seen.upstream(), Upstream::Primary(_))
             && seen
                 .holder_report()
                 .is_some_and(|(primary, ..)| is_sound(&primary.report) && is_admitted(&primary.report))

@@ -257,7 +257,7 @@ impl Core {
 
     /// What tells the WAL that only this copy has from the cluster's.
     pub(super) fn cluster_history(&self, seen: &Observation) -> ClusterHistory {
-        if let Some(upstream) = seen.elsewhere().and(seen.remote()) {
+        if let Some(upstream) = seen.followed_cluster().and(seen.remote()) {
             let first = upstream
                 .history
                 .first()
