@@ -160,7 +160,7 @@ fn report_document((report, age_ms): (&Report, u64)) -> Value {
         "timeline": postgres.and_then(|postgres| postgres.timeline),
         "lsn": lsn.map(|lsn| lsn.to_string()),
         "activity": report.activity,
-"duty_rule": report.duty_rule,
+    "duty_rule": report.duty_rule,
         "tenure": match &report.epoch_claim {
             EpochClaim::None => None,
             EpochClaim::Holding { epoch } => Some(format!("is the primary (epoch {epoch})")),

@@ -216,7 +216,7 @@ fn prepare(dir: &std::path::Path) -> std::io::Result<()> {
 }
 
 /// Opens the ledger. It is kept beside the Raft store, and is out of date if that is.
-fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::Facts), DaemonError> {
+fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::LedgerRecord), DaemonError> {
     let (file, mut facts) = Ledger::open(dir)?;
     file.take_demotion(&mut facts)?;
     let is_rejoining = matriarch_raft::is_rejoining(dir).map_err(|source| DaemonError::Directory {
@@ -238,7 +238,7 @@ fn binary() -> Result<PathBuf, DaemonError> {
 
 async fn attach_guard(
     config: &Config,
-    (file, ledger): (&Ledger, &mut ledger::Facts),
+    (file, ledger): (&Ledger, &mut ledger::LedgerRecord),
 ) -> Result<Option<Guard>, DaemonError> {
     let Some(section) = &config.postgresql else {
         return Ok(None);
@@ -299,10 +299,10 @@ async fn adopt(
     config: &Config,
     section: &PostgresConfig,
     guard: &Guard,
-    (file, ledger): (&Ledger, &mut ledger::Facts),
+    (file, ledger): (&Ledger, &mut ledger::LedgerRecord),
 ) -> Result<(), DaemonError> {
     let pid = PostgresOps::check(config, section)?.postmaster().adoptable()?;
-    ledger.guest = true;
+    ledger.is_adopted = true;
     file.write(ledger)?;
     let dir = section.data_dir.display();
     guard.adopt(pid, section.data_dir.clone()).await.map_err(|why| {
@@ -379,7 +379,7 @@ pub(crate) fn raft_settings(config: &Config, may_form: bool, real_time: bool) ->
 
 async fn live(
     config: Arc<Config>,
-    ledger: (Ledger, ledger::Facts),
+    ledger: (Ledger, ledger::LedgerRecord),
     ops: Option<PostgresOps>,
     guard: Option<Guard>,
     facts: watch::Sender<Option<Arc<Facts>>>,

@@ -86,7 +86,7 @@ pub struct NodeParts {
     /// Operations on the local PostgreSQL; `None` for a witness.
     pub ops: Option<PostgresOps>,
     /// Facts that must survive a restart of the daemon, and their file.
-    pub ledger: (Ledger, ledger::Facts),
+    pub ledger: (Ledger, ledger::LedgerRecord),
     /// Random number that identifies this run of the daemon.
     pub run: u64,
     /// The Raft group.
@@ -590,7 +590,7 @@ impl Driver {
     }
 
     /// Writes the ledger. The lease is renewed meanwhile, as long as the guard is alive and the disk does not hang for ever.
-    async fn record(&mut self, facts: ledger::Facts) -> Result<(), LedgerError> {
+    async fn record(&mut self, facts: ledger::LedgerRecord) -> Result<(), LedgerError> {
         let ledger = self.parts.ledger.0.clone();
         let mut writing = tokio::task::spawn_blocking(move || ledger.write(&facts));
         let begun = clock::now();

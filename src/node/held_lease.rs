@@ -72,7 +72,7 @@ impl HeldLease {
         let inner = self.lock();
         LeaseObservation {
             is_vouched: inner.vouched,
-            ..inner.lease.seen()
+            ..inner.lease.observation()
         }
     }
 

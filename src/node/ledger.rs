@@ -1,7 +1,7 @@
 //! The ledger: the few facts that must survive a restart, in a small file outside the data directory that is replaced
 //! atomically.
 
-pub use matriarch_core::node::ledger::{DataOperation, Facts};
+pub use matriarch_core::node::ledger::{DataOperation, LedgerRecord};
 use serde::Serialize;
 use std::fs::{self, File};
 use std::io;
@@ -72,15 +72,16 @@ impl Ledger {
     }
 
     /// Reads the file; without one the facts are new.
-    pub fn open(dir: &Path) -> Result<(Self, Facts), LedgerError> {
+    pub fn open(dir: &Path) -> Result<(Self, LedgerRecord), LedgerError> {
         Self::refuse_downgrade(dir)?;
         let (path, ledger) = (dir.join(FILE), Self { dir: dir.to_owned() });
         match fs::read(&path) {
             Ok(bytes) => {
-                let facts: Facts = serde_json::from_slice(&bytes).map_err(|why| LedgerError::Damaged {
-                    path: path.clone(),
-                    why: why.to_string(),
-                })?;
+                let facts: LedgerRecord =
+                    serde_json::from_slice(&bytes).map_err(|why| LedgerError::Damaged {
+                        path: path.clone(),
+                        why: why.to_string(),
+                    })?;
                 if facts.version != VERSION {
                     let why = format!("unsupported format version {}, expected {VERSION}", facts.version);
                     return Err(LedgerError::Damaged { path, why });
@@ -88,10 +89,10 @@ impl Ledger {
                 Ok((ledger, facts))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let facts = Facts {
+                let facts = LedgerRecord {
                     version: VERSION,
                     is_new: true,
-                    ..Facts::default()
+                    ..LedgerRecord::default()
                 };
                 Ok((ledger, facts))
             }
@@ -100,7 +101,7 @@ impl Ledger {
     }
 
     /// Leaves a demotion for the next start of the daemon, which alone writes the ledger. `change` adds `standby_cluster`.
-    pub fn request_demotion(&self, facts: &Facts, change: &str) -> Result<(), LedgerError> {
+    pub fn request_demotion(&self, facts: &LedgerRecord, change: &str) -> Result<(), LedgerError> {
         let path = self.dir.join(DEMOTION);
         let write = || {
             let owner = fs::metadata(&self.dir)?;
@@ -116,7 +117,7 @@ impl Ledger {
     }
 
     /// Moves a requested demotion into the facts.
-    pub fn take_demotion(&self, facts: &mut Facts) -> Result<(), LedgerError> {
+    pub fn take_demotion(&self, facts: &mut LedgerRecord) -> Result<(), LedgerError> {
         let path = self.dir.join(DEMOTION);
         let failed = |source| LedgerError::Io {
             path: path.clone(),
@@ -133,7 +134,7 @@ impl Ledger {
     }
 
     /// Replaces the facts; they are on disk when this returns.
-    pub fn write(&self, facts: &Facts) -> Result<(), LedgerError> {
+    pub fn write(&self, facts: &LedgerRecord) -> Result<(), LedgerError> {
         let path = self.dir.join(FILE);
         write_durably(&self.dir, &path, facts).map_err(|source| LedgerError::Io { path, source })
     }
@@ -164,6 +165,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        matriarch_testing::assert_frozen::<Facts>("ledger");
+        matriarch_testing::assert_frozen::<LedgerRecord>("ledger");
     }
 }

@@ -178,8 +178,8 @@ impl PostgresOps {
     ) -> Result<(), Failure> {
         self.filter.members.send_replace(wanted.members.clone());
         let mut effective = self.filter.sound(self.effective(&wanted.settings)).await;
-        if let Some(elsewhere) = &wanted.elsewhere {
-            effective.recovery.extend(elsewhere.recovery.clone());
+        if let Some(standby_cluster) = &wanted.standby_cluster {
+            effective.recovery.extend(standby_cluster.recovery.clone());
         }
         if let Some(cluster) = &wanted.cluster {
             let value = serde_json::to_string(cluster).map_err(Failure::permanent)?;
@@ -187,7 +187,7 @@ impl PostgresOps {
                 .parameters
                 .insert(matriarch_core::cluster::ClusterInfo::PARAMETER.to_owned(), value);
         }
-        if wanted.in_vain {
+        if wanted.is_primary_gone {
             effective.search_seldom();
         }
         if wanted.is_awaited {

@@ -41,7 +41,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     step(world, n, core::Event::Observe);
     let now = world.moment(n);
     if tick && let Some(daemon) = world.daemon(n) {
-        let rest_ms = daemon.core.rest_ms(daemon.lease.seen(), now);
+        let rest_ms = daemon.core.rest_ms(daemon.lease.observation(), now);
         world.after(rest_ms * 1_000, Event::Pass(n, run, true));
     }
 }
@@ -119,7 +119,9 @@ fn observe(world: &World, n: usize) -> Observation {
             backups: Vec::from_iter(node.jobs.iter().map(|(id, job)| (*id, job.progress.clone()))),
             ..ServerObservation::default()
         },
-        lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
+        lease: daemon
+            .map(|daemon| daemon.lease.observation())
+            .unwrap_or_default(),
         progress: None,
         vip: VipStatus::No,
         monitoring: Monitoring {
@@ -469,7 +471,7 @@ impl Daemon {
         run: u64,
         voters: usize,
         running: Option<Epoch>,
-        ledger: &matriarch_core::node::ledger::Facts,
+        ledger: &matriarch_core::node::ledger::LedgerRecord,
         observation: &Observation,
     ) -> Self {
         let info = core::info(&observation.config, observation.group.id, ledger);

@@ -11,7 +11,7 @@ use super::random::SeededRng;
 use super::world::World;
 use super::{machine, operator};
 use matriarch_core::cluster::{NodeRequest, Report, WalStatus};
-use matriarch_core::node::ledger::Facts;
+use matriarch_core::node::ledger::LedgerRecord;
 
 /// What happens to a disk.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub struct Damage {
 }
 
 /// A node's data and ledger at an earlier time.
-pub struct Snapshot(usize, Pg, Facts);
+pub struct Snapshot(usize, Pg, LedgerRecord);
 
 pub fn inject(world: &mut World, fault: DiskFault) {
     match fault {

@@ -7,7 +7,7 @@ use matriarch_core::config::{self, Config, Effective};
 use matriarch_core::leader::reports::MemberReports;
 use matriarch_core::leader::{self};
 use matriarch_core::node::lease::{Enforcer, Lease};
-use matriarch_core::node::ledger::Facts;
+use matriarch_core::node::ledger::LedgerRecord;
 use matriarch_core::node::{Core, LeaderAnswer, Operation, Probed};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -185,7 +185,7 @@ pub struct Node {
     /// How often it joined; it has another Raft id each time.
     pub joined: u64,
     /// The contents of node.json, which survive every crash.
-    pub ledger: Facts,
+    pub ledger: LedgerRecord,
     pub raft: Raft,
     pub state: Arc<State>,
     pub settings: Arc<Settings>,
@@ -211,10 +211,10 @@ impl Node {
     pub fn new(me: usize, voters: usize, witness: bool, clock: Clock) -> Self {
         let mut pg = Pg::new();
         pg.present = !witness;
-        let ledger = Facts {
+        let ledger = LedgerRecord {
             used: Epoch(1),
             incarnation: (!witness).then_some(Incarnation(me as u64 + 1)),
-            ..Facts::default()
+            ..LedgerRecord::default()
         };
         Self {
             name: MemberName(NAMES[me].to_owned()),

@@ -319,14 +319,15 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
         (None, _) => String::new(),
     };
     let rule = match text(member, "duty_rule") {
-"" => String::new(),
-name => format!("rule {name}"),
-};
-let parts = [ why.as_str(),
+        "" => String::new(),
+        name => format!("rule {name}"),
+    };
+    let parts = [
+        why.as_str(),
         &position,
         text(member, "activity"),
         text(member, "tenure"),
-&rule,
+        &rule,
     ];
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     (may, parts.join("; "))

@@ -46,16 +46,16 @@ mod tests {
 
     #[test]
     fn the_backoff_doubles_with_each_consecutive_failure_up_to_a_minute() {
-        let mut spared = PromotionBackoff::default();
+        let mut backoff = PromotionBackoff::default();
         let start = Moment(1_000_000);
-        assert_eq!(spared.why(start), None);
+        assert_eq!(backoff.why(start), None);
         for expected in [1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 60_000, 60_000] {
-            spared.failed("it broke".to_owned(), start);
-            assert_eq!(spared.why(start.plus(expected - 1)), Some("it broke"));
-            assert_eq!(spared.why(start.plus(expected)), None);
+            backoff.failed("it broke".to_owned(), start);
+            assert_eq!(backoff.why(start.plus(expected - 1)), Some("it broke"));
+            assert_eq!(backoff.why(start.plus(expected)), None);
         }
-        spared.succeeded();
-        spared.failed("again".to_owned(), start);
-        assert_eq!(spared.why(start.plus(1_000)), None);
+        backoff.succeeded();
+        backoff.failed("again".to_owned(), start);
+        assert_eq!(backoff.why(start.plus(1_000)), None);
     }
 }

@@ -69,13 +69,13 @@ pub struct Local<'a> {
     /// When the lease ends.
     pub lease_until: Moment,
     /// The running PostgreSQL was started by others (adopted), and the cluster has not changed it yet.
-    pub guest: bool,
+    pub is_adopted: bool,
     /// The daemon is stopping.
     pub leaving: bool,
     /// The cluster is paused, and this node has no action of its own to complete.
-    pub hands_off: bool,
+    pub is_unmanaged: bool,
     /// The configuration says that this cluster follows another one.
-    pub follows_elsewhere: bool,
+    pub is_standby_cluster: bool,
     /// The system identifier of a copy that this node made as standby leader, while the cluster has not agreed on it.
     pub upstream_id: Option<u64>,
 }
@@ -131,7 +131,7 @@ pub enum Duty {
 impl Local<'_> {
     /// A primary runs here that must stop once another epoch is in force.
     fn runs_primary(&self) -> bool {
-        self.running.is_some() || self.process == Process::Up(Some(Role::Primary)) && !self.guest
+        self.running.is_some() || self.process == Process::Up(Some(Role::Primary)) && !self.is_adopted
     }
 
     /// The data is a copy of an upstream cluster whose system identifier is not agreed.
@@ -142,7 +142,7 @@ impl Local<'_> {
     /// An adopted PostgreSQL runs as primary. It is never stopped because the cluster agreed otherwise: it may be
     /// somebody's only database.
     fn runs_adopted_primary(&self) -> bool {
-        self.guest && self.process == Process::Up(Some(Role::Primary))
+        self.is_adopted && self.process == Process::Up(Some(Role::Primary))
     }
 }
 
@@ -152,7 +152,7 @@ pub fn duty(state: &State, local: &Local<'_>, now: Moment) -> Duty {
         return Duty::Wait("the daemon is stopping".to_owned());
     }
     let decided = duty_by_primacy(state, local, now);
-    if local.hands_off && is_forbidden_in_pause(&decided, local) {
+    if local.is_unmanaged && is_forbidden_in_pause(&decided, local) {
         return Duty::Wait("the cluster is paused; PostgreSQL is not managed".to_owned());
     }
     decided
@@ -174,7 +174,7 @@ fn is_forbidden_in_pause(decided: &Duty, local: &Local<'_>) -> bool {
 /// What a node must do that is no longer a member. A standby is shut down, because its clients would read ever older
 /// rows without noticing. A primary or an adopted PostgreSQL is decided as usual (`None`): its lease ends it.
 pub fn out_of_place(local: &Local<'_>, why: &str) -> Option<Duty> {
-    if local.leaving || local.guest || local.running.is_some() {
+    if local.leaving || local.is_adopted || local.running.is_some() {
         return None;
     }
     match local.process {
@@ -208,7 +208,7 @@ fn duty_by_primacy(state: &State, local: &Local<'_>, now: Moment) -> Duty {
 
 fn duty_before_bootstrap(local: &Local<'_>) -> Duty {
     match local.process {
-        Process::Up(_) if local.guest => {
+        Process::Up(_) if local.is_adopted => {
             Duty::Wait("PostgreSQL is left running until the cluster has formed".to_owned())
         }
         Process::Up(_) => Duty::Fence("this cluster has never elected a primary".to_owned()),
@@ -225,8 +225,8 @@ fn duty_of_holder(
     now: Moment,
 ) -> Duty {
     let leased = local.lease_epoch == epoch && now < lease::stop_at(local.lease_until);
-    if origin == Origin::Standby || local.follows_elsewhere {
-        return duty_in_standby_cluster(state, local, epoch, (origin, leased));
+    if origin == Origin::Standby || local.is_standby_cluster {
+        return duty_in_standby_cluster(state, local, epoch, origin, leased);
     }
     match (local.process, local.running) {
         (Process::Up(_), Some(running))
@@ -241,7 +241,7 @@ fn duty_of_holder(
         (Process::Up(_), Some(running)) => Duty::Fence(format!(
             "another election took place since it became primary (epoch {running}, now {epoch})"
         )),
-        (Process::Up(Some(Role::Primary)), None) if !(local.guest && origin == Origin::Bootstrap) => {
+        (Process::Up(Some(Role::Primary)), None) if !(local.is_adopted && origin == Origin::Bootstrap) => {
             Duty::Fence("it is running as a primary, but this member was not elected".to_owned())
         }
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
@@ -262,7 +262,8 @@ fn duty_in_standby_cluster(
     state: &State,
     local: &Local<'_>,
     epoch: Epoch,
-    (origin, leased): (Origin, bool),
+    origin: Origin,
+    leased: bool,
 ) -> Duty {
     if local.runs_primary() {
         return if local.running == Some(epoch) && leased {
@@ -277,8 +278,8 @@ fn duty_in_standby_cluster(
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
         _ if origin != Origin::Standby => Duty::Wait("waiting to become the standby leader".to_owned()),
         (_, Data::Unknown) => Duty::Wait("inspecting the data directory".to_owned()),
-        (Process::Down, _) if !local.follows_elsewhere => Duty::StandbyWithoutUpstream,
-        _ if !local.follows_elsewhere => Duty::Wait("waiting to be promoted".to_owned()),
+        (Process::Down, _) if !local.is_standby_cluster => Duty::StandbyWithoutUpstream,
+        _ if !local.is_standby_cluster => Duty::Wait("waiting to be promoted".to_owned()),
         (_, Data::Absent) => Duty::Clone(me(), "there is no data yet".to_owned()),
         (_, Data::Broken(why)) => Duty::Clone(me(), why.clone()),
         _ if local.has_upstream_copy() => Duty::Follow(me()),
@@ -375,9 +376,10 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
             return Duty::Clone(primary.clone(), why);
         }
         Data::Present { system_id: found, .. } if state.is_superseded(*found) => {
-            let why = match state.primacy.is_standby() {
-                true => "its data is from before the standby cluster was rebuilt".to_owned(),
-                false => "its data is from before a major upgrade".to_owned(),
+            let why = if state.primacy.is_standby() {
+                "its data is from before the standby cluster was rebuilt".to_owned()
+            } else {
+                "its data is from before a major upgrade".to_owned()
             };
             return Duty::Clone(primary.clone(), why);
         }
@@ -391,7 +393,7 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
     if local.process == Process::Ending {
         return Duty::Wait("PostgreSQL is shutting down".to_owned());
     }
-    if local.guest && local.process == Process::Up(None) {
+    if local.is_adopted && local.process == Process::Up(None) {
         // It may be a primary.
         return Duty::Wait("waiting for PostgreSQL to report its role".to_owned());
     }

@@ -67,7 +67,7 @@ let now = scenario.now;
         let why = "it was taken out";
         let stops = matches!(out_of_place(&local, why), Some(Duty::Withdraw(_)));
         let is_our_standby = matches!(local.process, Process::Up(role) if role != Some(Role::Primary))
-            && local.running.is_none() && !local.guest && !local.leaving;
+            && local.running.is_none() && !local.is_adopted && !local.leaving;
         prop_assert_eq!(stops, is_our_standby, "only a standby is stopped for having no place");
     }
 }

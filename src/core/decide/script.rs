@@ -42,7 +42,7 @@ pub(crate) struct OwnedLocal {
     pub(crate) running: Option<Epoch>,
     pub(crate) lease_epoch: Epoch,
     pub(crate) lease_until: Moment,
-    pub(crate) guest: bool,
+    pub(crate) is_adopted: bool,
     pub(crate) leaving: bool,
 }
 
@@ -83,10 +83,10 @@ impl Scenario {
             running: self.local.running,
             lease_epoch: self.local.lease_epoch,
             lease_until: self.local.lease_until,
-            guest: self.local.guest,
+            is_adopted: self.local.is_adopted,
             leaving: self.local.leaving,
-            hands_off: self.state.pause.is_on(),
-            follows_elsewhere: self.settings.standby_cluster.is_some(),
+            is_unmanaged: self.state.pause.is_on(),
+            is_standby_cluster: self.settings.standby_cluster.is_some(),
             upstream_id: None,
         }
     }
@@ -116,7 +116,7 @@ impl Scenario {
                 running: None,
                 lease_epoch: Epoch(0),
                 lease_until: Moment(0),
-                guest: false,
+                is_adopted: false,
                 leaving: false,
             },
         };
@@ -479,7 +479,7 @@ impl Scenario {
             ("running", _) => local.running = Some(Epoch(number(value))),
             ("lease", _) => local.lease_epoch = Epoch(number(value)),
             ("left", _) => local.lease_until = self.now.plus(number(value)),
-            ("guest", _) => local.guest = value != "no",
+            ("guest", _) => local.is_adopted = value != "no",
             ("leaving", _) => local.leaving = true,
             ("promised", _) => local.promised = (Epoch(number(value)), false),
             ("kept", _) => local.promised.1 = true,

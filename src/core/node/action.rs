@@ -1,11 +1,11 @@
-//! What a node's core hears, and what it has its driver do.
+//! The events that a node's core handles, and the actions that it has its driver carry out.
 
 use super::health::{DiskCheck, DiskUse};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
 use super::self_tests::{Check, CheckResult};
 use crate::cluster::{self, Epoch, NodeRequest, Reachability, Report, Role};
-use crate::node::ledger::Facts;
+use crate::node::ledger::LedgerRecord;
 use tracing::Level;
 
 /// Something that happened. What can be looked at any time is in [`Observation`](super::Observation).
@@ -41,7 +41,7 @@ pub enum Event {
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Write these facts to the ledger; nothing that follows happens before they are on disk.
-    Record(Facts),
+    Record(LedgerRecord),
     /// Have the guard enforce the lease of this epoch. If it refuses, nothing that follows is done.
     Arm(Epoch),
     /// Have the guard drop its deadline, because no process of a primary is left.

@@ -24,39 +24,39 @@ const UNBLOCK_EVERY_MS: u64 = 100;
 
 impl Core {
     /// Takes a step.
-    pub(super) fn take_step(&mut self, step: Step, seen: &Observation) {
+    pub(super) fn take_step(&mut self, step: Step, observed: &Observation) {
         match step {
             Step::Begin(Operation::StartStandby(_)) if self.copy.cannot_catch_up() => {
                 self.data.data = Data::Broken(
                     "PostgreSQL has repeatedly exited while it replayed the WAL archive".to_owned(),
                 );
             }
-            Step::Begin(operation) => self.begin(operation, seen),
+            Step::Begin(operation) => self.begin(operation, observed),
             Step::Inspect => self.data = DataDirStatus::default(),
             Step::RequireReinit(why) => {
                 self.retries.rewound = None;
                 self.data.data = Data::Broken(why);
             }
             Step::AbandonEpoch(epoch) => {
-                self.record(|facts| facts.used = epoch);
+                self.record(|ledger| ledger.used = epoch);
                 self.begin_epoch(epoch);
                 self.server.trouble = Some(format!(
                     "was stopped, because it was not running as the elected primary (epoch {epoch})"
                 ));
                 self.record_running(
                     Operation::Fence("it is not running as the elected primary".to_owned()),
-                    seen,
+                    observed,
                 );
             }
             Step::End(epoch) => self.server.end(epoch, "PostgreSQL is not running"),
-            Step::TakeOwnership => self.record(|facts| facts.guest = false),
+            Step::TakeOwnership => self.record(|ledger| ledger.is_adopted = false),
             Step::Blocked(why) => self.server.trouble = Some(why),
         }
     }
 
     /// Begins an operation.
-    pub(super) fn begin(&mut self, operation: Operation, seen: &Observation) {
-        let now = seen.now;
+    pub(super) fn begin(&mut self, operation: Operation, observed: &Observation) {
+        let now = observed.now;
         if super::target::uses_target(&operation) {
             self.release_target();
         }
@@ -75,7 +75,7 @@ impl Core {
                 ..
             } => {
                 if *create {
-                    self.record(|facts| facts.doing = Some(DataOperation::Bootstrap));
+                    self.record(|ledger| ledger.doing = Some(DataOperation::Bootstrap));
                 }
                 self.use_epoch(*epoch, Origin::Bootstrap, wanted);
             }
@@ -94,8 +94,8 @@ impl Core {
             }
             Operation::RestartStandby { wanted, .. } => {
                 self.replication.configured = Some(wanted.clone());
-                if let Some(again) = &mut self.requests.again {
-                    again.begun = true;
+                if let Some(restart) = &mut self.requests.restart {
+                    restart.begun = true;
                 }
             }
             Operation::RestartForParameters(_) => {
@@ -104,16 +104,16 @@ impl Core {
             Operation::Unblock { .. } => self.retries.postpone(Kind::Unblock, now.plus(UNBLOCK_EVERY_MS)),
             Operation::MaintainPrimary { work, .. } => {
                 if let Some(work) = work {
-                    self.begin_slots(work, seen);
+                    self.begin_slots(work, observed);
                 }
             }
-            Operation::SyncStandbySlots(work) => self.begin_slots(work, seen),
+            Operation::SyncStandbySlots(work) => self.begin_slots(work, observed),
             Operation::CopySlots {
                 wanted,
                 missing,
                 stranded,
             } => {
-                self.slots.restarts(seen.now);
+                self.slots.restarts(observed.now);
                 let (word, names) = missing
                     .as_ref()
                     .map_or(("to remove", stranded), |(names, _)| ("to copy", names));
@@ -127,7 +127,7 @@ impl Core {
             Operation::Promise { epoch, .. } => {
                 if self.ledger.promised < *epoch {
                     self.replication.promise = None;
-                    self.record(|facts| facts.promised = *epoch);
+                    self.record(|ledger| ledger.promised = *epoch);
                 }
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
                 self.replication.configured = None;
@@ -148,7 +148,7 @@ impl Core {
                 self.role.killed(now);
                 self.server.trouble = Some(format!("was stopped because {why}"));
             }
-            Operation::Stop(stop) => self.begin_stop(stop, seen),
+            Operation::Stop(stop) => self.begin_stop(stop, observed),
             Operation::Clone { from, copy, why, .. } => {
                 let place = from
                     .at
@@ -179,13 +179,13 @@ impl Core {
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
             }
-            Operation::MoveData(step) => self.begin_move(*step, seen),
+            Operation::MoveData(step) => self.begin_move(*step, observed),
             Operation::Exchange(_) => {
-                let copy = seen
+                let copy = observed
                     .state
-                    .member(&seen.config.name)
+                    .member(&observed.config.name)
                     .and_then(|member| member.info.incarnation);
-                self.record(|facts| facts.exchanging = seen.state.system_id.zip(copy));
+                self.record(|ledger| ledger.exchanging = observed.state.system_id.zip(copy));
                 self.finish_in_pause();
                 self.actions.info(
                     "upgrade cutover: swapping the data directory with that of the other major version",
@@ -199,21 +199,21 @@ impl Core {
                 self.retries.rewound = self.data.end;
             }
         }
-        self.record_running(operation, seen);
+        self.record_running(operation, observed);
     }
 
     /// A permanent slot is in the ledger before it exists, so that it is dropped once it is permanent no longer.
-    fn begin_slots(&mut self, work: &SlotWork, seen: &Observation) {
-        self.record(|facts| facts.slots.extend(work.permanent.keys().cloned()));
-        self.slots.begun(work, seen);
+    fn begin_slots(&mut self, work: &SlotWork, observed: &Observation) {
+        self.record(|ledger| ledger.slots.extend(work.permanent.keys().cloned()));
+        self.slots.begun(work, observed);
     }
 
-    fn record_running(&mut self, operation: Operation, seen: &Observation) {
+    fn record_running(&mut self, operation: Operation, observed: &Observation) {
         self.actions.push(Action::Begin(operation.clone()));
         let slot = operation.slot();
-        *self.under_way.at(slot) = Some(Running {
+        *self.operations.at(slot) = Some(Running {
             operation,
-            begun: seen.now,
+            begun: observed.now,
         });
     }
 
@@ -225,7 +225,7 @@ impl Core {
 
     /// Begins an epoch as primary: first the ledger, then the guard's deadline, then PostgreSQL.
     fn use_epoch(&mut self, epoch: Epoch, origin: Origin, wanted: &DesiredConfig) {
-        self.record(|facts| facts.used = epoch);
+        self.record(|ledger| ledger.used = epoch);
         self.actions.push(Action::Arm(epoch));
         self.begin_epoch(epoch);
         let up = origin == Origin::Promotion;
@@ -248,14 +248,16 @@ impl Core {
         self.copy = DataCopy::default();
         self.replication.promise = None;
         let reinit = self.reinit;
-        self.record(|facts| {
-            (facts.doing, facts.exchanging) = (Some(doing), None);
-            (facts.incarnation, facts.found_data) = (Some(copy), false);
-            reinit.record(facts);
+        self.record(|ledger| {
+            ledger.doing = Some(doing);
+            ledger.exchanging = None;
+            ledger.incarnation = Some(copy);
+            ledger.found_data = false;
+            reinit.record(ledger);
         });
     }
 
-    fn begin_stop(&mut self, stop: &Stop, seen: &Observation) {
+    fn begin_stop(&mut self, stop: &Stop, observed: &Observation) {
         match stop {
             Stop::Standby { why } => {
                 if let Some(why) = why {
@@ -263,7 +265,7 @@ impl Core {
                     self.server.trouble = Some(format!("was stopped: {why}"));
                 }
                 self.callbacks.expect_stop(false);
-                self.data.set_end(None, seen.now);
+                self.data.set_end(None, observed.now);
             }
             Stop::Leaving { .. } => {
                 self.server.trouble = Some("was stopped with its daemon".to_owned());
@@ -281,8 +283,8 @@ impl Core {
                 self.actions.info("stopping PostgreSQL for the restart");
                 self.server.trouble = Some("was stopped for a requested restart".to_owned());
                 self.abort(Slot::Proof);
-                if let Some(again) = &mut self.requests.again {
-                    again.ending = Some(*epoch);
+                if let Some(restart) = &mut self.requests.restart {
+                    restart.ending = Some(*epoch);
                 }
             }
             Stop::Demoted => {
@@ -295,8 +297,9 @@ impl Core {
             }
             Stop::Begun => {
                 self.actions.warn(
-                "PostgreSQL received an external shutdown request and is rejecting connections; completing the shutdown",
-            );
+                    "PostgreSQL received an external shutdown request and is rejecting connections; \
+                     completing the shutdown",
+                );
                 self.server.trouble = Some("was stopped by an external shutdown request".to_owned());
                 self.abort(Slot::Proof);
             }

@@ -123,10 +123,10 @@ mod tests {
 
     /// `stop` and `restart` announce an end, `fails` is a failed start; `down`, `primary` and `replica` are the service then
     /// found.
-    fn told(story: &str) -> Vec<String> {
+    fn callbacks_of(script: &str) -> Vec<String> {
         let mut callbacks = Callbacks::default();
-        let mut heard = Vec::new();
-        for word in story.split_whitespace() {
+        let mut called = Vec::new();
+        for word in script.split_whitespace() {
             let due = match word {
                 "stop" | "restart" => {
                     callbacks.expect_stop(word == "restart");
@@ -137,14 +137,14 @@ mod tests {
                 "primary" => callbacks.now(Service::Primary),
                 _ => callbacks.now(Service::Replica),
             };
-            heard.extend(due.map(|(action, role)| format!("{action} {}", role.word())));
+            called.extend(due.map(|(action, role)| format!("{action} {}", role.word())));
         }
-        heard
+        called
     }
 
     #[test]
     fn each_change_triggers_one_callback_with_patroni_arguments() {
-        for (story, expected) in [
+        for (script, expected) in [
             ("down primary primary", "on_start primary"),
             ("primary", "on_start primary"),
             (
@@ -171,7 +171,7 @@ mod tests {
                 "on_start replica, on_restart replica",
             ),
         ] {
-            assert_eq!(told(story).join(", "), expected, "{story}");
+            assert_eq!(callbacks_of(script).join(", "), expected, "{script}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Epoch, Fork, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
-use crate::node::ledger::{DataOperation, Facts};
+use crate::node::ledger::{DataOperation, LedgerRecord};
 use crate::postgres::DataDir;
 
 /// How often a standby is started with data that must first replay the archive.
@@ -72,9 +72,12 @@ pub(super) struct DataDirStatus {
 
 impl DataDirStatus {
     /// Applies an inspection, together with the unfinished operation in the ledger.
-    pub(super) fn inspected(&mut self, found: DataDir, founding: Option<String>, ledger: &Facts) {
-        (self.end, self.last_read, self.redo) = (None, None, None);
-        (self.foreign, self.founding) = (None, founding);
+    pub(super) fn inspected(&mut self, found: DataDir, founding: Option<String>, ledger: &LedgerRecord) {
+        self.end = None;
+        self.last_read = None;
+        self.redo = None;
+        self.foreign = None;
+        self.founding = founding;
         let unfinished = match ledger.doing {
             Some(DataOperation::Bootstrap) => Some("bootstrap was interrupted"),
             Some(DataOperation::Clone) => Some("cloning was interrupted"),
@@ -125,7 +128,7 @@ impl DataDirStatus {
     }
 
     /// Whether creating a database here loses nothing: there is no data, or its creation was never completed.
-    pub(super) fn is_empty(&self, ledger: &Facts) -> bool {
+    pub(super) fn is_empty(&self, ledger: &LedgerRecord) -> bool {
         match &self.data {
             Data::Absent => true,
             Data::Broken(_) => matches!(

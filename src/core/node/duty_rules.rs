@@ -28,35 +28,39 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
     DutyRule {
         name: "witness",
         description: "This node has no PostgreSQL: wait.",
-        evaluate: |_, seen, _| (!seen.has_postgres()).then(|| Duty::Wait("a witness only votes".to_owned())),
+        evaluate: |_, observed, _| {
+            (!observed.has_postgres()).then(|| Duty::Wait("a witness only votes".to_owned()))
+        },
     },
     DutyRule {
         name: "removed",
         description: "This node is no longer a member: shut its standby down.",
-        evaluate: |core, seen, _| duty::out_of_place(&core.local(seen), seen.group.expelled.as_ref()?),
+        evaluate: |core, observed, _| {
+            duty::out_of_place(&core.local(observed), observed.group.expelled.as_ref()?)
+        },
     },
     DutyRule {
         name: "catching-up",
         description: "The daemon has not caught up with the Raft leader: wait, but stop a primary that has no lease or \
             was demoted offline.",
-        evaluate: |core, seen, _| (!core.caught_up).then(|| core.duty_before_catching_up(seen)),
+        evaluate: |core, observed, _| (!core.caught_up).then(|| core.duty_before_catching_up(observed)),
     },
     DutyRule {
         name: "superseded-data",
         description: "The data predates a major upgrade: exchange it with that of the target instance, or wait for a \
             primary to clone.",
-        evaluate: |core, seen, _| core.exchange_duty(seen),
+        evaluate: |core, observed, _| core.exchange_duty(observed),
     },
     DutyRule {
         name: "restore-data",
         description: "A restore lends or replaces the data directory: move the data.",
-        evaluate: |core, seen, _| core.restore_duty(seen),
+        evaluate: |core, observed, _| core.restore_duty(observed),
     },
     DutyRule {
         name: "server-failure",
         description: "The server, its disk or a required watchdog has failed: stop PostgreSQL immediately, unless \
             the cluster is paused.",
-        evaluate: |core, seen, _| core.why_to_stop(seen).map(Duty::Fence),
+        evaluate: |core, observed, _| core.why_to_stop(observed).map(Duty::Fence),
     },
     DutyRule {
         name: "failsafe-promise",
@@ -66,16 +70,18 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
     DutyRule {
         name: "upgrade-cutover",
         description: "The cutover of a major upgrade has begun: the primary stops for its target instance.",
-        evaluate: |_, seen, agreed| match agreed {
-            Duty::Serve(epoch) if seen.state.cutover().is_some() => Some(Duty::ChangeVersion(*epoch)),
+        evaluate: |_, observed, agreed| match agreed {
+            Duty::Serve(epoch) if observed.state.cutover().is_some() => Some(Duty::ChangeVersion(*epoch)),
             _ => None,
         },
     },
     DutyRule {
         name: "restore-cutover",
         description: "The cutover of a restore has begun: the primary archives its WAL and stops.",
-        evaluate: |_, seen, agreed| match agreed {
-            Duty::Serve(epoch) if seen.state.is_stopping_for_restore() => Some(Duty::StopForRestore(*epoch)),
+        evaluate: |_, observed, agreed| match agreed {
+            Duty::Serve(epoch) if observed.state.is_stopping_for_restore() => {
+                Some(Duty::StopForRestore(*epoch))
+            }
             _ => None,
         },
     },
@@ -120,11 +126,11 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
 
 impl Core {
     /// The present duty, and the name of the rule that decided it.
-    pub(super) fn decide_duty(&self, seen: &Observation) -> (&'static str, Duty) {
-        let agreed = duty::duty(&seen.state, &self.local(seen), seen.now);
+    pub(super) fn decide_duty(&self, observed: &Observation) -> (&'static str, Duty) {
+        let agreed = duty::duty(&observed.state, &self.local(observed), observed.now);
         DUTY_RULES
             .iter()
-            .find_map(|rule| Some((rule.name, (rule.evaluate)(self, seen, &agreed)?)))
+            .find_map(|rule| Some((rule.name, (rule.evaluate)(self, observed, &agreed)?)))
             .unwrap_or((AGREED, agreed))
     }
 }

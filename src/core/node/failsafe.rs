@@ -8,7 +8,7 @@ use crate::decide::duty::Duty;
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
-const HEARD_MS: u64 = 600;
+const VOTER_CONTACT_MS: u64 = 600;
 
 /// The promise given last.
 #[derive(Debug)]
@@ -42,19 +42,33 @@ impl FailsafePromise {
     }
 }
 
+/// A primary's request for the promise.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FailsafeRequest<'a> {
+    pub(super) primary: &'a str,
+    pub(super) epoch: Epoch,
+    /// The end of its WAL.
+    pub(super) position: Lsn,
+    /// For how long this node must not take over, ms.
+    pub(super) ttl_ms: u64,
+}
+
 impl Core {
-    /// Promises the primary of `epoch`, whose WAL ends at `position`, not to take over for `ttl_ms`, or answers why not. The codes are
-    /// Patroni's.
-    pub(super) fn pledge(
+    /// Promises the primary not to take over, or answers why not. The codes are Patroni's.
+    pub(super) fn give_failsafe_promise(
         &mut self,
-        primary: &str,
-        (epoch, position): (Epoch, Lsn),
-        ttl_ms: u64,
-        seen: &Observation,
+        request: FailsafeRequest<'_>,
+        observed: &Observation,
     ) -> Result<RequestResult, Refusal> {
-        let now = seen.now;
-        let held = seen.state.primacy.held();
-        if !seen.settings.failsafe_mode {
+        let FailsafeRequest {
+            primary,
+            epoch,
+            position,
+            ttl_ms,
+        } = request;
+        let now = observed.now;
+        let held = observed.state.primacy.held();
+        if !observed.settings.failsafe_mode {
             return Err(refusal!(PeerFailed, "failsafe_mode is off"));
         }
         if self.role.epoch().is_some() {
@@ -66,62 +80,69 @@ impl Core {
                 "{primary} is not the current primary (epoch {epoch})"
             ));
         }
-        if now.since(seen.answer.at) < HEARD_MS {
+        if now.since(observed.answer.at) < VOTER_CONTACT_MS {
             return Err(refusal!(
                 Conflict,
                 "the Raft voters are reachable from this member, so failsafe mode does not apply"
             ));
         }
-        if ttl_ms > seen.state.wait_ttl_ms {
+        if ttl_ms > observed.state.wait_ttl_ms {
             return Err(refusal!(
                 Conflict,
                 "the requested lease of {ttl_ms} ms exceeds the cluster's ttl"
             ));
         }
-        let known = self.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
-        let limit = seen.settings.maximum_lag_on_failover;
+        let known = self
+            .ledger
+            .failsafe_position
+            .filter(|(of, _)| *of == epoch)
+            .map(|(_, at)| at);
+        let limit = observed.settings.maximum_lag_on_failover;
         let is_far = known.is_none_or(|known| known.behind(position) > limit / 4);
-        if self.ledger.pledged_ms < ttl_ms || is_far {
-            self.record(|facts| {
-                facts.pledged_ms = facts.pledged_ms.max(ttl_ms);
-                facts.kept = Some((epoch, position));
+        if self.ledger.failsafe_promise_ms < ttl_ms || is_far {
+            self.record(|ledger| {
+                ledger.failsafe_promise_ms = ledger.failsafe_promise_ms.max(ttl_ms);
+                ledger.failsafe_position = Some((epoch, position));
             });
         }
-        if !self.pledge.is_for(epoch, now) {
+        if !self.failsafe.is_for(epoch, now) {
             self.actions.info(format!(
                 "no Raft voter is reachable; failsafe mode keeps {primary} as the primary"
             ));
         }
-        let until = lease::move_at(now, None, ttl_ms).max(self.pledge.until);
-        self.pledge = FailsafePromise { epoch, until };
+        let until = lease::move_at(now, None, ttl_ms).max(self.failsafe.until);
+        self.failsafe = FailsafePromise { epoch, until };
         Ok(RequestResult::text(ResultCode::Done, "Accepted"))
     }
 
     /// Delays a promotion while the promise to the previous primary lasts.
-    pub(super) fn await_failsafe_promise(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+    pub(super) fn await_failsafe_promise(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
         let Duty::BecomePrimary { epoch, .. } = agreed else {
             return None;
         };
         let why = "promotion is delayed: the previous primary may still be running in failsafe mode";
-        self.pledge
-            .forbids(*epoch, seen.now)
+        self.failsafe
+            .forbids(*epoch, observed.now)
             .then(|| Duty::Wait(why.to_owned()))
     }
 
     /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
-    pub(super) fn why_behind_pledge(&self, seen: &Observation) -> Option<String> {
-        let (_, last) = seen.state.primacy.last()?;
-        let (_, kept) = self.ledger.kept.filter(|(epoch, _)| *epoch == last)?;
-        let probe = seen.probe()?;
+    pub(super) fn why_behind_failsafe(&self, observed: &Observation) -> Option<String> {
+        let (_, last) = observed.state.primacy.last()?;
+        let (_, kept) = self
+            .ledger
+            .failsafe_position
+            .filter(|(epoch, _)| *epoch == last)?;
+        let probe = observed.probe()?;
         let behind = probe.received.max(probe.replayed)?.behind(kept);
-        let is_far = probe.in_recovery && behind > seen.settings.maximum_lag_on_failover;
+        let is_far = probe.in_recovery && behind > observed.settings.maximum_lag_on_failover;
         is_far.then(|| format!("it lacks {behind} bytes of WAL that the primary wrote in failsafe mode"))
     }
 
     /// Forgets a promise that has run out.
-    pub(super) fn watch_pledge(&mut self, now: Moment) {
-        if self.ledger.pledged_ms > 0 && now >= self.pledge.until {
-            self.record(|facts| facts.pledged_ms = 0);
+    pub(super) fn expire_failsafe_promise(&mut self, now: Moment) {
+        if self.ledger.failsafe_promise_ms > 0 && now >= self.failsafe.until {
+            self.record(|ledger| ledger.failsafe_promise_ms = 0);
         }
     }
 }

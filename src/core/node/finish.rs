@@ -35,24 +35,24 @@ const NO_WAL: &str = "pg_wal holds no valid WAL record, so PostgreSQL is not sta
 
 impl Core {
     /// Applies the result of an operation.
-    pub(super) fn settle(&mut self, operation: &Operation, done: OperationResult, seen: &Observation) {
+    pub(super) fn finish(&mut self, operation: &Operation, done: OperationResult, observed: &Observation) {
         match operation {
-            Operation::Target(work) => return self.settle_target(&work.duty, done, seen),
+            Operation::Target(work) => return self.finish_target(&work.duty, done, observed),
             Operation::MoveData(_) => {
-                self.health.data_moved(seen.now);
+                self.health.data_moved(observed.now);
                 self.data = DataDirStatus::default();
             }
             Operation::Exchange(_) => {
                 // Even a failed exchange may have renamed the directories.
-                self.target.exchanged(seen.now);
-                self.health.data_moved(seen.now);
+                self.target.exchanged(observed.now);
+                self.health.data_moved(observed.now);
                 self.data = DataDirStatus::default();
                 self.actions.push(Action::FindBinaries);
             }
             _ => {}
         }
         if operation.configures() {
-            self.read_back.written(seen.now);
+            self.read_back.written(observed.now);
         }
         match done {
             OperationResult::Inspected(found, founding) => {
@@ -61,10 +61,11 @@ impl Core {
                     // No reinitialization replaces files that are not ours. Data of another version may need other programs.
                     self.reinit.is_pending = false;
                     self.actions.push(Action::FindBinaries);
-                    return self.on_unavailable(why, seen);
+                    return self.on_unavailable(why, observed);
                 }
                 if self.data.unavailable.take().is_some() {
-                    (self.server.trouble, self.retries.unreadable) = (None, 0);
+                    self.server.trouble = None;
+                    self.retries.unreadable = 0;
                 }
                 if self
                     .ledger
@@ -77,32 +78,36 @@ impl Core {
                 // Data that was found after an adoption or with a new Raft directory counts as a fresh copy: what it acknowledged is
                 // unknown, so it counts only once it has followed the primary.
                 if matches!(self.data.data, Data::Present { .. }) && self.ledger.incarnation.is_none() {
-                    let copy = self.new_copy(seen);
-                    self.record(|facts| (facts.incarnation, facts.found_data) = (Some(copy), true));
+                    let copy = self.new_copy(observed);
+                    self.record(|ledger| {
+                        ledger.incarnation = Some(copy);
+                        ledger.found_data = true;
+                    });
                 }
             }
-            OperationResult::End(left, fork) => self.on_end_read(left, fork, seen),
+            OperationResult::End(left, fork) => self.on_end_read(left, fork, observed),
             // In a pause an operator may be working on the directory.
-            OperationResult::DataGone if seen.state.pause.is_on() => {
-                self.on_end_read(None, self.data.fork, seen)
+            OperationResult::DataGone if observed.state.pause.is_on() => {
+                self.on_end_read(None, self.data.fork, observed)
             }
             OperationResult::DataGone => self.data = DataDirStatus::default(),
-            OperationResult::Promoted(epoch, fork) => self.on_promoted(operation, epoch, fork, seen),
-            OperationResult::Declined(epoch, why) => self.on_declined(epoch, why, seen),
+            OperationResult::Promoted(epoch, fork) => self.on_promoted(operation, epoch, fork, observed),
+            OperationResult::Declined(epoch, why) => self.on_declined(epoch, why, observed),
             OperationResult::NotPromoted(epoch, why) => {
                 self.actions
                     .error(format!("could not become primary (epoch {epoch}): {why}"));
-                self.health.doubt(seen.now);
+                self.health.doubt(observed.now);
                 if !matches!(operation, Operation::Promote { .. }) {
                     let due = self.callbacks.failed_start();
                     self.actions.call_back(due);
                 }
                 self.server.trouble = Some(format!("could not become primary: {why}"));
                 let why = format!("it could not become primary: {why}");
-                self.health.spared.failed(why, seen.now);
+                self.health.promotion_backoff.failed(why, observed.now);
                 self.data.data = Data::Unknown;
                 // Its WAL may be damaged: it is read again from the checkpoint, and compared with every standby's.
-                (self.wal.last_location, self.wal.saw_primary) = (None, false);
+                self.wal.last_location = None;
+                self.wal.saw_primary = false;
             }
             OperationResult::Promised(promise) => {
                 // If a newer promise was made meanwhile, this one is void.
@@ -122,29 +127,32 @@ impl Core {
                 for problem in self.slots.found(*logical) {
                     self.actions.warn(problem);
                 }
-                self.on_success(operation, seen);
+                self.on_success(operation, observed);
             }
             OperationResult::RestoredBackup => {
-                self.copy.catches_up_in = Some(seen.state.epoch).filter(|_| matches!(operation, Operation::Clone { from, .. } if from.repository == seen.state.timeline()));
-                self.on_success(operation, seen);
+                let timeline = observed.state.timeline();
+                let is_current =
+                    matches!(operation, Operation::Clone { from, .. } if from.repository == timeline);
+                self.copy.catches_up_in = is_current.then_some(observed.state.epoch);
+                self.on_success(operation, observed);
             }
-            OperationResult::Succeeded | OperationResult::Target(_) => self.on_success(operation, seen),
+            OperationResult::Succeeded | OperationResult::Target(_) => self.on_success(operation, observed),
             OperationResult::Failed(why) if matches!(operation, Operation::Inspect { .. }) => {
-                self.health.doubt(seen.now);
-                self.on_unavailable(why.to_string(), seen);
+                self.health.doubt(observed.now);
+                self.on_unavailable(why.to_string(), observed);
             }
-            OperationResult::Failed(why) => self.on_failure(operation, &why, seen),
+            OperationResult::Failed(why) => self.on_failure(operation, &why, observed),
         }
     }
 
     /// The data stays unknown: nothing is started or replaced, the node keeps its vote, and the inspection is repeated.
-    fn on_unavailable(&mut self, why: String, seen: &Observation) {
+    fn on_unavailable(&mut self, why: String, observed: &Observation) {
         let why = format!("the data directory is unavailable: {why}");
         if self.data.unavailable.as_ref() != Some(&why) {
             self.actions.warn(why.clone());
         }
         let pause_ms = INSPECT_RETRY.pause_ms(self.retries.unreadable);
-        self.retries.postpone(Kind::Inspect, seen.now.plus(pause_ms));
+        self.retries.postpone(Kind::Inspect, observed.now.plus(pause_ms));
         self.retries.unreadable = self.retries.unreadable.saturating_add(1);
         self.server.trouble = Some(why.clone());
         self.data.unavailable = Some(why);
@@ -152,14 +160,17 @@ impl Core {
 
     /// The data is that of the other major version now: the copy that the agreed quorum counts on.
     fn on_exchanged(&mut self) {
-        self.record(|facts| {
-            (facts.system_id, facts.incarnation) = facts.exchanging.take().unzip();
-            (facts.reached, facts.found_data) = (None, false);
-            facts.slots.clear();
+        self.record(|ledger| {
+            let (system_id, copy) = ledger.exchanging.take().unzip();
+            ledger.system_id = system_id;
+            ledger.incarnation = copy;
+            ledger.reached = None;
+            ledger.found_data = false;
+            ledger.slots.clear();
         });
     }
 
-    fn on_end_read(&mut self, left: Option<WalOnDisk>, fork: Option<Fork>, seen: &Observation) {
+    fn on_end_read(&mut self, left: Option<WalOnDisk>, fork: Option<Fork>, observed: &Observation) {
         let has_reported = self.retries.unreadable > NO_WAL_AFTER;
         if left.is_some() {
             self.retries.unreadable = 0;
@@ -172,29 +183,35 @@ impl Core {
                 self.actions.error(NO_WAL);
             }
             self.retries.unreadable = self.retries.unreadable.saturating_add(1);
-            self.retries.postpone(Kind::ReadEnd, seen.now.plus(RETRY_MS));
+            self.retries.postpone(Kind::ReadEnd, observed.now.plus(RETRY_MS));
         }
-        self.data.set_end(left.map(|left| left.end), seen.now);
-        let received = seen.probe().and_then(|probe| probe.received);
+        self.data.set_end(left.map(|left| left.end), observed.now);
+        let received = observed.probe().and_then(|probe| probe.received);
         self.data.last_read =
-            left.map(|left| (left.end, received.filter(|_| seen.guard.postmaster.is_some())));
+            left.map(|left| (left.end, received.filter(|_| observed.guard.postmaster.is_some())));
         self.data.is_damaged = left.is_some_and(|left| left.is_damaged);
         self.data.redo = left.map(|left| left.redo);
         self.data.fork = fork;
     }
 
-    fn on_promoted(&mut self, operation: &Operation, epoch: Epoch, fork: Option<Fork>, seen: &Observation) {
+    fn on_promoted(
+        &mut self,
+        operation: &Operation,
+        epoch: Epoch,
+        fork: Option<Fork>,
+        observed: &Observation,
+    ) {
         self.data.fork = fork;
-        if let Some(min) = seen.state.min_wal
-            && fork.is_none_or(|fork| seen.state.is_short(fork))
+        if let Some(min) = observed.state.min_wal
+            && fork.is_none_or(|fork| observed.state.is_short(fork))
         {
             let at = fork.map_or("an unknown position".to_owned(), |fork| fork.switch.to_string());
             let why = format!(
                 "its recovery ended at {at}, but it must replay WAL up to {} to become primary",
                 min.lsn
             );
-            self.health.spared.failed(why.clone(), seen.now);
-            return self.begin(Operation::Fence(why), seen);
+            self.health.promotion_backoff.failed(why.clone(), observed.now);
+            return self.begin(Operation::Fence(why), observed);
         }
         if let Some(primary) = self.role.in_epoch(epoch) {
             primary.is_verified = true;
@@ -203,20 +220,21 @@ impl Core {
                 !matches!(operation, Operation::Promote { .. } | Operation::Resume { .. });
         }
         if matches!(operation, Operation::Resume { .. }) {
-            self.record(|facts| facts.guest = false);
+            self.record(|ledger| ledger.is_adopted = false);
             self.read_back.taken_over();
             self.actions.info(format!(
                 "primary (epoch {epoch}): continuing after a restart of the daemon"
             ));
             return;
         }
-        self.health.spared.succeeded();
+        self.health.promotion_backoff.succeeded();
         if matches!(operation, Operation::Bootstrap { .. } | Operation::Adopt { .. }) {
             self.data.data = Data::Unknown;
-            let copy = self.ledger.incarnation.unwrap_or_else(|| self.new_copy(seen));
-            self.record(|facts| {
-                (facts.doing, facts.guest) = (None, false);
-                facts.incarnation = Some(copy);
+            let copy = self.ledger.incarnation.unwrap_or_else(|| self.new_copy(observed));
+            self.record(|ledger| {
+                ledger.doing = None;
+                ledger.is_adopted = false;
+                ledger.incarnation = Some(copy);
             });
         }
         // The probe must see the new role now, not after its interval: clients wait for it.
@@ -230,17 +248,17 @@ impl Core {
     }
 
     /// Handles a promotion that was refused, for example by `pre_promote`, before anything was changed: the standby continues as one.
-    fn on_declined(&mut self, epoch: Epoch, why: String, seen: &Observation) {
+    fn on_declined(&mut self, epoch: Epoch, why: String, observed: &Observation) {
         self.actions.warn(format!("not promoted (epoch {epoch}): {why}"));
-        let spared_ms = seen.settings.ttl_ms.max(DECLINED_MS);
-        let until = seen.now.plus(spared_ms);
-        self.health.spared.declined(why.clone(), until);
+        let backoff_ms = observed.settings.ttl_ms.max(DECLINED_MS);
+        let until = observed.now.plus(backoff_ms);
+        self.health.promotion_backoff.declined(why.clone(), until);
         self.server.trouble = Some(why.clone());
         self.actions.push(Action::Disarm);
         self.end_epoch(epoch, why);
     }
 
-    fn on_success(&mut self, operation: &Operation, seen: &Observation) {
+    fn on_success(&mut self, operation: &Operation, observed: &Observation) {
         match operation {
             Operation::ArchiveRemaining(_) => {
                 if let LocalRole::NotPrimary {
@@ -257,14 +275,14 @@ impl Core {
                 self.forget_dismissed(work.as_deref());
             }
             Operation::SyncStandbySlots(work) => self.forget_dismissed(Some(work)),
-            Operation::Prepare { epoch, .. } => self.on_prepared(*epoch, seen),
+            Operation::Prepare { epoch, .. } => self.on_prepared(*epoch, observed),
             Operation::Configure { .. } => {
                 let due = self.callbacks.reloaded();
                 self.actions.call_back(due);
             }
             Operation::MoveData(step) => self.on_moved(*step),
             Operation::Stop(_) | Operation::ChangeVersion { .. } | Operation::StopForRestore(_) => {
-                self.data.set_end(None, seen.now)
+                self.data.set_end(None, observed.now)
             }
             Operation::Exchange(_) => {
                 self.on_exchanged();
@@ -279,7 +297,7 @@ impl Core {
                 self.server.trouble = None;
                 if !is_barrier_only {
                     self.replication
-                        .proved(*synced, &seen.state, self.under_way.is_idle());
+                        .proved(*synced, &observed.state, self.operations.is_idle());
                 }
                 if let Some(primary) = self.role.in_epoch(synced.epoch)
                     && !primary.has_barrier
@@ -296,9 +314,12 @@ impl Core {
                     && self
                         .data
                         .timeline
-                        .is_some_and(|own| seen.state.predates_restore(own));
+                        .is_some_and(|own| observed.state.predates_restore(own));
                 // Which timeline this copy reaches is known once it has streamed again.
-                self.record(|facts| (facts.doing, facts.reached) = (None, None));
+                self.record(|ledger| {
+                    ledger.doing = None;
+                    ledger.reached = None;
+                });
                 self.data = DataDirStatus::default();
                 self.server.trouble = None;
                 if matches!(operation, Operation::Clone { .. }) {
@@ -309,7 +330,7 @@ impl Core {
                     if self.retries.clones > 0 {
                         // Copies that complete and never stream burden their source, too.
                         let pause_ms = COPY_RETRY.pause_ms(self.retries.clones);
-                        self.retries.postpone(Kind::Clone, seen.now.plus(pause_ms));
+                        self.retries.postpone(Kind::Clone, observed.now.plus(pause_ms));
                     }
                     self.retries.clones = self.retries.clones.saturating_add(1);
                     self.reinit.from_leader = false;
@@ -325,40 +346,40 @@ impl Core {
     fn forget_dismissed(&mut self, work: Option<&SlotWork>) {
         let dismissed = work.map(|work| work.dismissed.clone()).unwrap_or_default();
         let lingering = self.slots.lingering().to_vec();
-        self.record(|facts| {
-            facts
+        self.record(|ledger| {
+            ledger
                 .slots
                 .retain(|name| !dismissed.contains(name) || lingering.contains(name));
         });
     }
 
-    fn on_failure(&mut self, operation: &Operation, failure: &Failure, seen: &Observation) {
+    fn on_failure(&mut self, operation: &Operation, failure: &Failure, observed: &Observation) {
         let (what, why) = (operation.kind(), failure.to_string());
-        self.health.doubt(seen.now);
+        self.health.doubt(observed.now);
         self.actions.warn(format!("{what} failed: {why}"));
         self.server.trouble = Some(format!("{what} failed: {why}"));
         let pause_ms = self.pause_after_failure(operation, failure);
-        self.retries.postpone(what, seen.now.plus(pause_ms));
+        self.retries.postpone(what, observed.now.plus(pause_ms));
         match operation {
             Operation::ReadEnd { .. } => {
                 self.retries.unreadable = self.retries.unreadable.saturating_add(1);
             }
             Operation::Clone { .. } => self.retries.clones = self.retries.clones.saturating_add(1),
-            Operation::Resume { .. } => self.begin(Operation::Fence(why), seen),
-            Operation::Stop(_) => self.role.killed(seen.now),
+            Operation::Resume { .. } => self.begin(Operation::Fence(why), observed),
+            Operation::Stop(_) => self.role.killed(observed.now),
             // Only a person can make room for the database cluster.
             Operation::Clear => self.actions.push(Action::Exit(Err(Unfit::Misplaced(why)))),
-            Operation::Rewind { .. } if seen.effective.remove_on_rewind_failure != Some(false) => {
+            Operation::Rewind { .. } if observed.effective.remove_on_rewind_failure != Some(false) => {
                 self.data.data = Data::Broken(format!("pg_rewind failed: {why}"));
             }
             Operation::RestartStandby { .. } => {
-                if seen.guard.postmaster.is_some() {
+                if observed.guard.postmaster.is_some() {
                     // It runs with its former settings, and its report says which ones were refused.
                     self.server.trouble = None;
                 }
                 self.end_restart(Some(why));
             }
-            Operation::ChangeVersion { .. } if seen.guard.postmaster.is_some() => {
+            Operation::ChangeVersion { .. } if observed.guard.postmaster.is_some() => {
                 self.server.restarts_in_place = None
             }
             Operation::Configure { .. } => self.replication.configured = None,

@@ -20,28 +20,28 @@ pub(super) struct GuardPulse {
 }
 
 impl GuardPulse {
-    pub(super) fn new(seen: &Observation) -> Self {
+    pub(super) fn new(observed: &Observation) -> Self {
         Self {
-            ticks: (seen.heartbeat, seen.now),
+            ticks: (observed.heartbeat, observed.now),
             killing: None,
         }
     }
 
     /// Returns whether the guard is alive; if it is not, PostgreSQL is stopped without it, and the lease is not renewed until
     /// the guard recovers. `is_primary`: there is a deadline to enforce.
-    pub(super) fn look(&mut self, seen: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
-        let now = seen.now;
-        if self.ticks.0 != seen.heartbeat || !is_primary || seen.state.pause.is_on() {
-            self.ticks = (seen.heartbeat, now);
+    pub(super) fn look(&mut self, observed: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
+        let now = observed.now;
+        if self.ticks.0 != observed.heartbeat || !is_primary || observed.state.pause.is_on() {
+            self.ticks = (observed.heartbeat, now);
             self.killing = None;
             return true;
         }
         // On a machine where even the guard runs late, leases are longer.
-        if now.since(self.ticks.1) <= STILL_MS.max(seen.state.ttl_ms / 4) {
+        if now.since(self.ticks.1) <= STILL_MS.max(observed.state.ttl_ms / 4) {
             return true;
         }
-        let pid = seen.guard.postmaster;
-        if pid.is_none() && seen.guard.clean {
+        let pid = observed.guard.postmaster;
+        if pid.is_none() && observed.guard.clean {
             return false;
         }
         if self.killing.is_none() {

@@ -61,7 +61,7 @@ pub struct DiskCheck {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// Time without promotion after a failed one.
-    pub(super) spared: PromotionBackoff,
+    pub(super) promotion_backoff: PromotionBackoff,
     /// The tablespaces found by the last check.
     pub(super) tablespaces: Vec<Tablespace>,
     /// The last check found the disk full of WAL that is not archived.
@@ -189,8 +189,8 @@ impl Health {
         }
         let last = self.ends.back()?;
         let further = self.ends.len().checked_sub(ENDS)?;
-        let spared_ms = CRASH_BACKOFF.pause_ms(u32::try_from(further).unwrap_or(u32::MAX));
-        (now.since(*last) < spared_ms).then(|| {
+        let backoff_ms = CRASH_BACKOFF.pause_ms(u32::try_from(further).unwrap_or(u32::MAX));
+        (now.since(*last) < backoff_ms).then(|| {
             format!(
                 "PostgreSQL exited unexpectedly {} times within a minute (last exit: {})",
                 self.ends.len(),
@@ -258,7 +258,7 @@ mod tests {
             None,
             "it is tried again"
         );
-        for (pid, ms, spared_ms) in [
+        for (pid, ms, backoff_ms) in [
             (4, 40_000, 2 * CRASH_BACKOFF.first_ms),
             (5, 50_000, CRASH_BACKOFF.max_ms),
             (6, 51_000, CRASH_BACKOFF.max_ms),
@@ -266,10 +266,10 @@ mod tests {
             run_once(&mut health, pid, false, ms);
             // `run_once` ends it a moment later.
             assert!(
-                health.stuck(at(ms + spared_ms - 1)).is_some(),
+                health.stuck(at(ms + backoff_ms - 1)).is_some(),
                 "and spared longer"
             );
-            assert_eq!(health.stuck(at(ms + spared_ms + 100)), None);
+            assert_eq!(health.stuck(at(ms + backoff_ms + 100)), None);
         }
         run_once(&mut health, 7, false, 150_000);
         assert_eq!(health.stuck(at(150_100)), None, "old ends are forgotten");

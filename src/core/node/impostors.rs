@@ -90,7 +90,8 @@ impl Impostors {
         let first = || (sender.client_addr.clone(), None);
         let (address, changed_at) = self.addresses.entry(name.clone()).or_insert_with(first);
         if *address != sender.client_addr {
-            (*address, *changed_at) = (sender.client_addr.clone(), Some(now));
+            *address = sender.client_addr.clone();
+            *changed_at = Some(now);
         }
         let report = answer.digest.iter().find(|aged| aged.report.member() == name);
         changed_at.take_if(|at| report.is_some_and(|aged| answer.at.since(*at) > aged.age_ms));
@@ -113,7 +114,8 @@ impl Impostors {
             return false;
         };
         if reached >= *position {
-            (*position, *since) = (flushed, now);
+            *position = flushed;
+            *since = now;
             return false;
         }
         answer.at.since(*since) > age_ms.saturating_add(MARGIN_MS)

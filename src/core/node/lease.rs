@@ -43,7 +43,7 @@ pub struct Lease {
 
 impl Lease {
     /// What decisions depend on.
-    pub fn seen(&self) -> LeaseObservation {
+    pub fn observation(&self) -> LeaseObservation {
         LeaseObservation {
             epoch: self.epoch,
             until: self.until,
@@ -68,7 +68,8 @@ impl Lease {
             // Within an epoch the guard only extends deadlines, so it must have dropped the endless one.
             let rebinds = guard.is_free() && guard.arm(self.epoch, until);
             if rebinds {
-                (self.until, self.bound) = (until, LeaseBound::Deadline);
+                self.until = until;
+                self.bound = LeaseBound::Deadline;
             }
             return rebinds;
         }
@@ -82,7 +83,9 @@ impl Lease {
         if grant.epoch != self.epoch {
             self.bound = LeaseBound::Deadline;
         }
-        (self.epoch, self.until, self.ttl_ms) = (grant.epoch, until, grant.ttl_ms);
+        self.epoch = grant.epoch;
+        self.until = until;
+        self.ttl_ms = grant.ttl_ms;
         false
     }
 
@@ -108,7 +111,8 @@ impl Lease {
         let until = now.plus(lease::ENDLESS_MS);
         let is_endless = guard.arm(epoch, until);
         if is_endless {
-            (self.until, self.bound) = (until, LeaseBound::Endless);
+            self.until = until;
+            self.bound = LeaseBound::Endless;
         }
         is_endless
     }
@@ -133,7 +137,9 @@ impl Lease {
 
     /// Takes over the deadline that an earlier daemon has left with the guard.
     pub fn resume(&mut self, epoch: Epoch, until: Moment, now: Moment) {
-        (self.epoch, self.until, self.armed) = (epoch, until, Some(epoch));
+        self.epoch = epoch;
+        self.until = until;
+        self.armed = Some(epoch);
         if lease::is_endless(until, now) {
             self.bound = LeaseBound::Endless;
         }
@@ -141,7 +147,8 @@ impl Lease {
 
     /// Has the guard drop the deadline, because no process of a primary is left.
     pub fn stand_down(&mut self, guard: &mut impl Enforcer) {
-        (self.armed, self.bound) = (None, LeaseBound::Deadline);
+        self.armed = None;
+        self.bound = LeaseBound::Deadline;
         guard.disarm();
     }
 }
@@ -183,14 +190,18 @@ mod tests {
         let (mut lease, mut guard) = (Lease::default(), TestGuard::default());
         assert!(!lease.enforce(Epoch(3), &mut guard), "there is no lease yet");
         lease.accept(GRANT, Moment(1_000), &mut guard);
-        assert_eq!((lease.seen().until, guard.armed), (Moment(3_000), None));
+        assert_eq!((lease.observation().until, guard.armed), (Moment(3_000), None));
         assert!(lease.enforce(Epoch(3), &mut guard));
         lease.accept(GRANT, Moment(1_500), &mut guard);
         lease.accept(GRANT, Moment(1_200), &mut guard);
         assert_eq!(guard.armed, Some((Epoch(3), Moment(3_500))), "never shorter");
         guard.fences = true;
         lease.accept(GRANT, Moment(2_000), &mut guard);
-        assert_eq!(lease.seen().until, Moment(3_500), "what is fenced is not renewed");
+        assert_eq!(
+            lease.observation().until,
+            Moment(3_500),
+            "what is fenced is not renewed"
+        );
     }
 
     #[test]
@@ -203,13 +214,13 @@ mod tests {
             "it is running out"
         );
         assert!(lease.loosen(Epoch(3), Moment(2_000), &mut guard));
-        assert!(!lease.seen().is_bound);
+        assert!(!lease.observation().is_bound);
         lease.accept(GRANT, Moment(2_000), &mut guard);
-        assert!(lease::is_endless(lease.seen().until, Moment(2_000)));
+        assert!(lease::is_endless(lease.observation().until, Moment(2_000)));
         lease.tighten(Epoch(3), Moment(5_000), &mut guard);
-        assert_eq!((guard.armed, lease.seen().is_bound), (None, false));
+        assert_eq!((guard.armed, lease.observation().is_bound), (None, false));
         assert!(lease.accept(GRANT, Moment(5_000), &mut guard));
         assert_eq!(guard.armed, Some((Epoch(3), Moment(7_000))));
-        assert!(lease.seen().is_bound);
+        assert!(lease.observation().is_bound);
     }
 }

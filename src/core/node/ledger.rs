@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// Content of the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Facts {
+pub struct LedgerRecord {
     /// The format of the Raft directory.
     pub version: u32,
     /// The highest epoch in which a primary was, or may have been, started or promoted here.
@@ -25,17 +25,17 @@ pub struct Facts {
     #[serde(default)]
     pub reached: Option<Timeline>,
     /// Whether the running PostgreSQL is an adopted one that this cluster has not changed yet.
-    #[serde(default)]
-    pub guest: bool,
+    #[serde(default, rename = "guest")]
+    pub is_adopted: bool,
     /// Permanent replication slots that exist, or existed, on the local server.
     #[serde(default)]
     pub slots: BTreeSet<String>,
     /// The longest time for which this node may still have promised not to take over (failsafe mode), ms.
-    #[serde(default)]
-    pub pledged_ms: u64,
+    #[serde(default, rename = "pledged_ms")]
+    pub failsafe_promise_ms: u64,
     /// How far the primary of an epoch had written when this node gave such a promise.
-    #[serde(default)]
-    pub kept: Option<(Epoch, Lsn)>,
+    #[serde(default, rename = "kept")]
+    pub failsafe_position: Option<(Epoch, Lsn)>,
     /// While the data changes places with that of another major version: that one's system identifier and copy.
     #[serde(default)]
     pub exchanging: Option<(u64, Incarnation)>,
@@ -62,7 +62,7 @@ pub struct Facts {
     pub is_new: bool,
 }
 
-impl Facts {
+impl LedgerRecord {
     /// Whether this node has never belonged to a cluster, as far as the ledger knows.
     pub fn is_newcomer(&self) -> bool {
         let used = (self.used, self.promised) != (Epoch(0), Epoch(0));
@@ -72,7 +72,9 @@ impl Facts {
     /// Discards what a ledger restored from an older copy cannot know: which epochs were used, and what the data has
     /// acknowledged. The data gets a new incarnation when it is next inspected.
     pub fn invalidate(&mut self) {
-        (self.incarnation, self.reached, self.is_new) = (None, None, true);
+        self.incarnation = None;
+        self.reached = None;
+        self.is_new = true;
     }
 }
 

@@ -1,14 +1,14 @@
 //! The decisions of one node, as a state machine without clock, files, sockets or tasks.
 //!
 //! ```text
-//!   Event + Seen --> Core::step --> Vec<Action>
+//!   Event + Observation --> Core::step --> Vec<Action>
 //!
-//!   hear     the event changes what is remembered
-//!   take_in  so does what is seen: server, postmaster, read_back, health, primary
-//!   judge    the duty, from the agreed state and this node's own situation (`duty_rules.rs`)
-//!   next     the operations to begin towards it (pure)
-//!   begin    ledger, then the guard's deadline, then PostgreSQL
-//!   report   what the leader and the other nodes learn
+//!   handle_event  the event changes what is remembered
+//!   observe       so does the observation: server, postmaster, read_back, health, primary
+//!   decide_duty   the duty, from the agreed state and this node's own situation (`duty_rules.rs`)
+//!   next_steps    the operations to begin towards it (pure)
+//!   begin         ledger, then the guard's deadline, then PostgreSQL
+//!   publish       the report for the leader and the other nodes
 //! ```
 //!
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
@@ -19,7 +19,7 @@
 //!
 //! | lasts as long as | type | replaced when |
 //! |---|---|---|
-//! | the node | `Facts` | never; it is on disk |
+//! | the node | `LedgerRecord` | never; it is on disk |
 //! | the daemon | the other fields of [`Core`] | the daemon starts |
 //! | a copy of the data | `DataCopy` | a clone or a rewind begins, or a restore has moved the data |
 //! | an inspection of that copy | `DataDirStatus` | the directory may have changed |
@@ -30,7 +30,6 @@ mod action;
 pub mod answer;
 mod begin;
 mod callbacks;
-mod cutover;
 mod data;
 mod duty;
 mod duty_rules;
@@ -57,6 +56,7 @@ mod replication;
 mod report;
 mod requests;
 mod restore;
+mod restore_command;
 mod role;
 mod self_tests;
 mod server;
@@ -96,11 +96,11 @@ use data::{DataCopy, DataDirStatus};
 use failsafe::FailsafePromise;
 use guard_pulse::GuardPulse;
 use health::Health;
-use ledger::Facts;
+use ledger::LedgerRecord;
 use operation::{Kind, RunningOperations};
 use postmaster::Postmaster;
 use primary::PrimaryWatch;
-use read_back::{Finding, ReadBack};
+use read_back::{Expected, Finding, ReadBack};
 use reinit::ReinitRequest;
 use replication::Replication;
 use requests::Requests;
@@ -122,7 +122,7 @@ const FAREWELL_MS: u64 = 1_000;
 #[derive(Debug)]
 pub struct Core {
     /// Facts that survive a restart.
-    ledger: Facts,
+    ledger: LedgerRecord,
 
     // Replaced as a whole when their subject changes.
     copy: DataCopy,
@@ -155,7 +155,7 @@ pub struct Core {
     /// When a primary of this cluster was last known to run.
     primary_seen_at: Option<Moment>,
     /// The promise to a primary that no voter answers.
-    pledge: FailsafePromise,
+    failsafe: FailsafePromise,
 
     // Operators' requests and procedures.
     requests: Requests,
@@ -168,9 +168,9 @@ pub struct Core {
     duty: Duty,
     /// The name of the rule that decided it.
     duty_rule: &'static str,
-    under_way: RunningOperations,
+    operations: RunningOperations,
     retries: Retries,
-    told: LastPublished,
+    published: LastPublished,
     /// The actions of the present step.
     actions: Actions,
 }
@@ -244,19 +244,19 @@ impl Retries {
     }
 }
 
-/// What was last told to others.
+/// What was last published or logged.
 #[derive(Debug)]
 struct LastPublished {
     report: Report,
     /// When the leader requested a report; only a newer one answers it.
-    poked_at: Option<Moment>,
+    requested_at: Option<Moment>,
     lines: Lines,
 }
 
 impl Core {
     /// Starts with the facts of the ledger. `running`: the epoch of a primary that ran on while there was no daemon.
-    pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Observation) -> Self {
-        let report = Report::first(info(&seen.config, seen.group.id, &ledger));
+    pub fn new(run: u64, ledger: LedgerRecord, running: Option<Epoch>, observed: &Observation) -> Self {
+        let report = Report::first(info(&observed.config, observed.group.id, &ledger));
         Self {
             copy: DataCopy::default(),
             data: DataDirStatus::default(),
@@ -272,23 +272,23 @@ impl Core {
             read_back: ReadBack::default(),
             slots: SlotKeeper::default(),
             health: Health::default(),
-            tests: SelfTester::new(seen.now),
-            pulse: GuardPulse::new(seen),
+            tests: SelfTester::new(observed.now),
+            pulse: GuardPulse::new(observed),
             callbacks: Callbacks::default(),
-            primary: PrimaryWatch::new(seen.now),
+            primary: PrimaryWatch::new(observed.now),
             primary_seen_at: None,
-            pledge: FailsafePromise::left(ledger.pledged_ms, seen.now),
+            failsafe: FailsafePromise::left(ledger.failsafe_promise_ms, observed.now),
             requests: Requests::default(),
             reinit: ReinitRequest::recorded(&ledger),
             target: target::TargetStatus::default(),
             completed_move: None,
             duty: Duty::Wait("starting".to_owned()),
             duty_rule: duty_rules::AGREED,
-            under_way: RunningOperations::default(),
+            operations: RunningOperations::default(),
             retries: Retries::default(),
-            told: LastPublished {
+            published: LastPublished {
                 report,
-                poked_at: None,
+                requested_at: None,
                 lines: Lines::default(),
             },
             actions: Actions::default(),
@@ -310,30 +310,30 @@ impl Core {
     }
 
     /// Takes in an event and what is seen now; returns what to do, in this order.
-    pub fn step(&mut self, event: Event, seen: &Observation) -> Vec<Action> {
-        self.postmaster.identify(seen);
-        self.hear(event, seen);
-        if let Err(why) = self.pass(seen) {
+    pub fn step(&mut self, event: Event, observed: &Observation) -> Vec<Action> {
+        self.postmaster.identify(observed);
+        self.handle_event(event, observed);
+        if let Err(why) = self.pass(observed) {
             self.actions.push(Action::Exit(Err(why)));
         }
         std::mem::take(&mut self.actions).0
     }
 
-    fn hear(&mut self, event: Event, seen: &Observation) {
-        let now = seen.now;
+    fn handle_event(&mut self, event: Event, observed: &Observation) {
+        let now = observed.now;
         match event {
             Event::Observe => {}
             Event::ReportRequested => {
-                self.told.poked_at = Some(now);
-                self.primary.worry(now);
+                self.published.requested_at = Some(now);
+                self.primary.report_requested(now);
             }
             Event::Finished(slot, done) => {
-                if let Some(ended) = self.under_way.at(slot).take() {
-                    self.settle(&ended.operation, done, seen);
+                if let Some(ended) = self.operations.at(slot).take() {
+                    self.finish(&ended.operation, done, observed);
                 }
             }
             Event::ArmFailed(epoch) => {
-                self.under_way.main = None;
+                self.operations.main = None;
                 self.replication.configured = None;
                 self.end_epoch(epoch, "the guard did not accept the lease deadline".to_owned());
             }
@@ -351,12 +351,12 @@ impl Core {
                 }
             }
             Event::Checked(check, result) => self.tests.checked(&check, result, now),
-            Event::BinaryChecked(result) => self.binary_checked(result, seen),
+            Event::BinaryChecked(result) => self.binary_checked(result, observed),
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
             Event::ConfigurationSaved => self.server.saving = false,
             Event::Reread => self.replication.reread = true,
-            Event::Request(order, ticket) => self.take_request(&order, ticket, seen),
-            Event::Stop if seen.state.pause.is_on() => {
+            Event::Request(request, ticket) => self.take_request(&request, ticket, observed),
+            Event::Stop if observed.state.pause.is_on() => {
                 self.actions
                     .info("shutting down; PostgreSQL is left as it is because the cluster is paused");
                 self.actions.push(Action::Release);
@@ -370,61 +370,63 @@ impl Core {
     }
 
     /// One pass: takes in what is seen, decides the duty, begins the next operations, reports.
-    fn pass(&mut self, seen: &Observation) -> Result<(), Unfit> {
+    fn pass(&mut self, observed: &Observation) -> Result<(), Unfit> {
         let is_primary = self.role.epoch().is_some();
-        let renews = self.pulse.look(seen, is_primary, &mut self.actions);
-        if let Some(why) = &seen.group.fatal
-            && !self.is_withdrawing(seen)
+        let renews = self.pulse.look(observed, is_primary, &mut self.actions);
+        if let Some(why) = &observed.group.fatal
+            && !self.is_withdrawing(observed)
         {
             return Err(Unfit::Raft(why.clone()));
         }
-        self.look_at_health(seen);
-        self.watch_target(seen);
-        self.take_in(seen)?;
-        self.run_self_tests(seen);
+        self.look_at_health(observed);
+        self.watch_target(observed);
+        self.observe(observed)?;
+        self.run_self_tests(observed);
         let (runs_epoch, serves) = (self.role.epoch().is_some(), self.role.is_verified_primary());
-        let leads = serves || seen.is_standby_leader();
-        let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
+        let leads = serves || observed.is_standby_leader();
+        let due = self.callbacks.look(self.process(observed), runs_epoch, leads);
         self.actions.call_back(due);
-        self.compare_settings(seen);
-        self.bind_lease(seen);
-        self.note_repair(seen);
-        self.cancel_sourceless_reinit(seen);
-        self.watch_rebuild(seen);
-        self.watch_other_clusters(seen);
-        (self.duty_rule, self.duty) = self.decide_duty(seen);
-        self.watch_upstream_rewind(seen);
-        self.watch_restarts(seen);
-        if self.why_to_restart(seen).is_some() {
+        self.compare_settings(observed);
+        self.bind_lease(observed);
+        self.note_repair(observed);
+        self.cancel_sourceless_reinit(observed);
+        self.watch_rebuild(observed);
+        self.watch_other_clusters(observed);
+        let (rule, duty) = self.decide_duty(observed);
+        self.duty_rule = rule;
+        self.duty = duty;
+        self.watch_upstream_rewind(observed);
+        self.watch_restarts(observed);
+        if self.why_to_restart(observed).is_some() {
             self.server.restarts_in_place = self.role.epoch();
         }
         if !matches!(self.duty, Duty::Fence(_)) {
-            self.drop_stale(seen);
+            self.drop_stale(observed);
         }
-        self.watch_pause_request(seen);
-        let steps = self.next_steps(seen);
+        self.watch_pause_request(observed);
+        let steps = self.next_steps(observed);
         let owns = matches!(steps[..], [next::Step::TakeOwnership]);
-        steps.into_iter().for_each(|step| self.take_step(step, seen));
+        steps.into_iter().for_each(|step| self.take_step(step, observed));
         if owns {
-            let steps = self.next_steps(seen);
-            steps.into_iter().for_each(|step| self.take_step(step, seen));
+            let steps = self.next_steps(observed);
+            steps.into_iter().for_each(|step| self.take_step(step, observed));
         }
-        if let Some(operation) = self.next_on_target(seen) {
-            self.begin(operation, seen);
+        if let Some(operation) = self.next_on_target(observed) {
+            self.begin(operation, observed);
         }
-        let calm = self.status_line(seen);
-        for line in self.told.lines.look(seen, calm) {
+        let status = self.status_line(observed);
+        for line in self.published.lines.look(observed, status) {
             self.actions.info(line);
         }
         if self.caught_up
-            && let Some(line) = self.told.lines.delays(seen)
+            && let Some(line) = self.published.lines.delays(observed)
         {
             self.actions.warn(line);
         }
-        self.save_configuration(seen);
-        self.publish(seen, renews);
-        if self.may_exit(seen) {
-            if seen.state.upgrade().is_some() && self.release_target() {
+        self.save_configuration(observed);
+        self.publish(observed, renews);
+        if self.may_exit(observed) {
+            if observed.state.upgrade().is_some() && self.release_target() {
                 self.actions.push(Action::StopTarget);
             }
             self.actions.push(Action::Exit(Ok(())));
@@ -433,15 +435,15 @@ impl Core {
     }
 
     /// Takes in crashes and the free space of the disk.
-    fn look_at_health(&mut self, seen: &Observation) {
-        let Some(section) = &seen.config.postgresql else {
+    fn look_at_health(&mut self, observed: &Observation) {
+        let Some(section) = &observed.config.postgresql else {
             return;
         };
-        let (guard, now) = (&seen.guard, seen.now);
-        let exit = seen.last_exit();
+        let (guard, now) = (&observed.guard, observed.now);
+        let exit = observed.last_exit();
         // After its deadline the guard stops a primary, and a dying guard takes PostgreSQL with it.
-        let guarded = self.role.epoch().is_some() && now >= decide::lease::stop_at(seen.lease.until);
-        let ours = self.under_way.stops() || guarded || guard.last_exit == Some(Exit::GuardDied);
+        let guarded = self.role.epoch().is_some() && now >= decide::lease::stop_at(observed.lease.until);
+        let ours = self.operations.stops() || guarded || guard.last_exit == Some(Exit::GuardDied);
         if self.health.saw(guard.postmaster, ours, &exit, now) {
             let due = self.callbacks.ended();
             self.actions.call_back(due);
@@ -453,9 +455,9 @@ impl Core {
     }
 
     /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
-    fn run_self_tests(&mut self, seen: &Observation) {
+    fn run_self_tests(&mut self, observed: &Observation) {
         let before = std::mem::take(&mut self.tests.results);
-        for check in self.tests.look(seen, &self.health.tablespaces, &self.stall) {
+        for check in self.tests.look(observed, &self.health.tablespaces, &self.stall) {
             self.actions.push(Action::Check(check));
         }
         let is_new = |problem: &&TestProblem, known: &SelfTests| {
@@ -466,7 +468,7 @@ impl Core {
             self.actions.warn(format!("self-test failed: {}", problem.detail));
         }
         let is_tested = |problem: &&TestProblem| {
-            seen.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test)
+            observed.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test)
         };
         for problem in before
             .problems
@@ -480,34 +482,37 @@ impl Core {
     }
 
     /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
-    fn take_in(&mut self, seen: &Observation) -> Result<(), Unfit> {
-        self.may_take_part(seen)?;
-        let (answer, state) = (&seen.answer, &seen.state);
-        if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
-            self.record(|facts| facts.guest = false);
+    fn observe(&mut self, observed: &Observation) -> Result<(), Unfit> {
+        self.may_take_part(observed)?;
+        let (answer, state) = (&observed.answer, &observed.state);
+        if self.ledger.is_adopted && self.process(observed) == Process::Down && self.operations.is_idle() {
+            self.record(|ledger| ledger.is_adopted = false);
         }
         if !self.caught_up && answer.at > Moment(0) && state.revision >= answer.revision {
             self.caught_up = true;
-            self.give_up_earlier_epoch(seen);
+            self.give_up_earlier_epoch(observed);
             if self.ledger.is_new {
                 // The ledger was lost, and cannot say which epochs were used here.
-                self.record(|facts| (facts.used, facts.is_new) = (state.epoch, false));
+                self.record(|ledger| {
+                    ledger.used = state.epoch;
+                    ledger.is_new = false;
+                });
             }
         }
-        self.watch_restore(seen);
-        if let Some(primary) = self.primary.look(seen) {
+        self.watch_restore(observed);
+        if let Some(primary) = self.primary.look(observed) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        self.stall.look(seen, self.tests.lacks_link(seen));
+        self.stall.look(observed, self.tests.lacks_link(observed));
         if self.divergence().is_none() {
-            self.postmaster.look(seen, &self.stall, &mut self.data);
-            self.wal.note_location(seen);
+            self.postmaster.look(observed, &self.stall, &mut self.data);
+            self.wal.note_location(observed);
         }
-        self.give_up_stranded(seen);
-        self.watch_archive_need(seen);
-        self.slots.look(seen);
-        self.watch_pledge(seen.now);
-        let followed = self.postmaster.streamed_in(seen) == Some(state.epoch);
+        self.give_up_stranded(observed);
+        self.watch_archive_need(observed);
+        self.slots.look(observed);
+        self.expire_failsafe_promise(observed.now);
+        let followed = self.postmaster.streamed_in(observed) == Some(state.epoch);
         if followed {
             self.copy.streams();
             self.retries.copies = 0;
@@ -516,37 +521,37 @@ impl Core {
         let led = self.role.verified_epoch() == Some(state.epoch);
         let reached = state.timeline();
         if state.is_confirmed() && (followed || led) && reached.is_some() {
-            self.record(|facts| facts.reached = reached);
+            self.record(|ledger| ledger.reached = reached);
         }
-        self.note_end(seen);
-        self.watch_wal(seen);
-        self.why_foreign(seen)
+        self.note_end(observed);
+        self.watch_wal(observed);
+        self.why_foreign(observed)
             .map_or(Ok(()), |why| Err(Unfit::Misplaced(why)))?;
         if state.system_id.is_some() && self.data.system_id() == state.system_id {
-            self.record(|facts| facts.system_id = state.system_id);
+            self.record(|ledger| ledger.system_id = state.system_id);
         }
         Ok(())
     }
 
     /// Records how a postmaster would end, and that it has.
-    fn note_end(&mut self, seen: &Observation) {
-        let process = self.process(seen);
-        if process != Process::Ending || !seen.guard.connected {
+    fn note_end(&mut self, observed: &Observation) {
+        let process = self.process(observed);
+        if process != Process::Ending || !observed.guard.connected {
             self.server.ending_since = None;
         } else {
-            self.server.ending_since.get_or_insert(seen.now);
+            self.server.ending_since.get_or_insert(observed.now);
         }
-        if seen.guard.connected && seen.guard.postmaster.is_none() && self.is_end_unasked() {
-            self.role.killed(seen.now);
+        if observed.guard.connected && observed.guard.postmaster.is_none() && self.is_end_unasked() {
+            self.role.killed(observed.now);
         }
         if process == Process::Down
-            && self.under_way.is_idle()
+            && self.operations.is_idle()
             && let Some(epoch) = self.role.epoch()
         {
-            let exit = seen.last_exit();
+            let exit = observed.last_exit();
             let trouble = self.server.trouble.clone();
             let why = trouble.unwrap_or_else(|| format!("PostgreSQL {exit}"));
-            self.data.set_end(None, seen.now);
+            self.data.set_end(None, observed.now);
             self.actions.push(Action::Disarm);
             self.end_epoch(epoch, why);
         }
@@ -564,18 +569,20 @@ impl Core {
     }
 
     /// Compares the newest probe with the written and the agreed settings.
-    fn compare_settings(&mut self, seen: &Observation) {
-        self.read_back.look(seen);
-        let writes = self.under_way.main().is_some_and(Operation::configures);
-        let Some(probe) = self.read_back.probe(seen).filter(|_| !writes) else {
+    fn compare_settings(&mut self, observed: &Observation) {
+        self.read_back.look(observed);
+        let writes = self.operations.main().is_some_and(Operation::configures);
+        let Some(probe) = self.read_back.probe(observed).filter(|_| !writes) else {
             return;
         };
         let promise = self.replication.promise.map(|promise| promise.epoch);
-        let promised = promise.is_some() && promise == seen.state.primacy.fencing();
-        let told = self.replication.configured.as_ref();
-        let told = told.filter(|_| !self.replication.reread);
-        let situation = (self.role.is_verified_primary(), promised);
-        for finding in self.read_back.compare(seen, &probe, situation, told) {
+        let written = self.replication.configured.as_ref();
+        let expected = Expected {
+            is_primary: self.role.is_verified_primary(),
+            has_promised: promise.is_some() && promise == observed.state.primacy.fencing(),
+            config: written.filter(|_| !self.replication.reread),
+        };
+        for finding in self.read_back.compare(observed, &probe, expected) {
             match finding {
                 Finding::Unreplicated(why) => {
                     self.actions.warn(format!(
@@ -603,15 +610,15 @@ impl Core {
     }
 
     /// Publishes the report; an important change is sent at once.
-    fn publish(&mut self, seen: &Observation, renews: bool) {
-        if seen.guard.postmaster.is_some() {
-            self.server.ending = PostmasterEnd::now(&self.under_way);
+    fn publish(&mut self, observed: &Observation, renews: bool) {
+        if observed.guard.postmaster.is_some() {
+            self.server.ending = PostmasterEnd::now(&self.operations);
         }
-        let report = self.report(seen);
-        let answers = |at: &mut Moment| seen.probed.at >= *at || seen.guard.postmaster.is_none();
-        let awaited = self.told.poked_at.take_if(answers).is_some();
-        let urgent = awaited || self.told.report.differs(&report);
-        self.told.report = report.clone();
+        let report = self.report(observed);
+        let answers = |at: &mut Moment| observed.probed.at >= *at || observed.guard.postmaster.is_none();
+        let awaited = self.published.requested_at.take_if(answers).is_some();
+        let urgent = awaited || self.published.report.differs(&report);
+        self.published.report = report.clone();
         let report = Box::new(report);
         self.actions.push(Action::Publish {
             report,
@@ -621,33 +628,33 @@ impl Core {
     }
 
     /// Whether a stopping daemon may exit: PostgreSQL is down, and the leader has had time to learn so.
-    fn may_exit(&mut self, seen: &Observation) -> bool {
+    fn may_exit(&mut self, observed: &Observation) -> bool {
         // An adopted PostgreSQL that this cluster has not changed keeps running.
-        let is_down = self.process(seen) == Process::Down || self.hosts_guest(seen);
-        let is_over = is_down && self.under_way.is_idle();
+        let is_down = self.process(observed) == Process::Down || self.runs_adopted(observed);
+        let is_over = is_down && self.operations.is_idle();
         match &mut self.shutdown {
             None => false,
             // A witness has nothing to stop.
-            Some(_) if !seen.has_postgres() => true,
+            Some(_) if !observed.has_postgres() => true,
             Some(_) if !is_over => false,
             Some(shutdown) => {
-                let since = *shutdown.down_since.get_or_insert(seen.now);
-                !seen.is_holder() || seen.now.since(since) > FAREWELL_MS
+                let since = *shutdown.down_since.get_or_insert(observed.now);
+                !observed.is_holder() || observed.now.since(since) > FAREWELL_MS
             }
         }
     }
 
     /// State of the PostgreSQL process, as far as a duty depends on it.
-    fn process(&self, seen: &Observation) -> Process {
-        let rewinds = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
-        seen.process(rewinds)
+    fn process(&self, observed: &Observation) -> Process {
+        let rewinds = matches!(self.operations.main(), Some(Operation::Rewind { .. }));
+        observed.process(rewinds)
     }
 
     /// Whether the running PostgreSQL is an adopted one that this cluster has not changed yet: it already ran here when this
     /// node joined its first cluster.
-    fn hosts_guest(&self, seen: &Observation) -> bool {
-        let runs = matches!(self.process(seen), Process::Up(_));
-        self.ledger.guest && runs && self.role.epoch().is_none()
+    fn runs_adopted(&self, observed: &Observation) -> bool {
+        let runs = matches!(self.process(observed), Process::Up(_));
+        self.ledger.is_adopted && runs && self.role.epoch().is_none()
     }
 
     fn is_leaving(&self) -> bool {
@@ -659,7 +666,7 @@ impl Core {
         match self.duty {
             Duty::Serve(epoch) => self.requests.restarts_after() != Some(epoch),
             Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_) => {
-                let running = self.under_way.main();
+                let running = self.operations.main();
                 !matches!(
                     running,
                     Some(Operation::Stop(_) | Operation::ChangeVersion { .. } | Operation::StopForRestore(_))
@@ -671,36 +678,38 @@ impl Core {
 
     /// Whether acknowledged commits are safe and, with `stale_reads_wait`, whether no other node can still serve an older
     /// state.
-    fn gate_is_open(&self, seen: &Observation) -> bool {
-        let (state, settings) = (&seen.state, &seen.settings);
+    fn gate_is_open(&self, observed: &Observation) -> bool {
+        let (state, settings) = (&observed.state, &observed.settings);
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
         let origin = state.primacy.origin().map(|(origin, _)| origin);
         let stale = settings.stale_reads_wait
             && origin == Some(Origin::Promotion)
-            && seen.now < decide::lease::move_at(self.primary.epoch_since(), None, state.wait_ttl_ms);
+            && observed.now < decide::lease::move_at(self.primary.epoch_since(), None, state.wait_ttl_ms);
         (self.role.has_barrier() || !synchronous) && !stale
     }
 
     /// Whether someone else is stopping PostgreSQL: a person, an init system or a distribution's tool. The node does not
     /// interfere during a pause or with an adopted server.
-    fn is_stopped_by_others(&self, seen: &Observation) -> bool {
-        let is_this = seen.guard.postmaster.is_some() && seen.probed.postmaster == seen.guard.postmaster;
-        let hands_off = self.under_way.stops() || seen.state.pause.is_on() || self.hosts_guest(seen);
-        is_this && seen.probed.status == Some(ServerStatus::Stopping) && !hands_off
+    fn is_stopped_by_others(&self, observed: &Observation) -> bool {
+        let is_this =
+            observed.guard.postmaster.is_some() && observed.probed.postmaster == observed.guard.postmaster;
+        let is_unmanaged =
+            self.operations.stops() || observed.state.pause.is_on() || self.runs_adopted(observed);
+        is_this && observed.probed.status == Some(ServerStatus::Stopping) && !is_unmanaged
     }
 
     /// A new identity for a copy of the data: no two are the same, because a daemon draws `run` anew and makes at most one
     /// copy in a millisecond.
-    fn new_copy(&self, seen: &Observation) -> Incarnation {
+    fn new_copy(&self, observed: &Observation) -> Incarnation {
         // SplitMix64's output function, which maps different numbers to different ones.
-        let mut x = self.run.wrapping_add(seen.now.0);
+        let mut x = self.run.wrapping_add(observed.now.0);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         Incarnation(x ^ (x >> 31))
     }
 
     /// Changes the ledger; what follows in this step happens only once that is on disk.
-    fn record(&mut self, change: impl FnOnce(&mut Facts)) {
+    fn record(&mut self, change: impl FnOnce(&mut LedgerRecord)) {
         let before = self.ledger.clone();
         change(&mut self.ledger);
         if self.ledger != before {
@@ -709,7 +718,7 @@ impl Core {
     }
 
     fn abort(&mut self, slot: Slot) {
-        if self.under_way.at(slot).take().is_some() {
+        if self.operations.at(slot).take().is_some() {
             self.actions.push(Action::Abort(slot));
         }
     }

@@ -4,7 +4,7 @@ use super::Core;
 use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
-use super::replication::{owed, wanted};
+use super::replication::{due_sync_proof, wanted};
 use super::role::LocalRole;
 use super::upstream::Upstream;
 use crate::cluster::{
@@ -45,13 +45,13 @@ pub(super) enum Step {
 
 impl Core {
     /// What to begin now: at most one operation in each slot.
-    pub(super) fn next_steps(&self, seen: &Observation) -> Vec<Step> {
+    pub(super) fn next_steps(&self, observed: &Observation) -> Vec<Step> {
         let begin = |operation| vec![Step::Begin(operation)];
-        if !seen.has_postgres() {
+        if !observed.has_postgres() {
             return Vec::new();
         }
-        let fences = match self.under_way.main() {
-            Some(Operation::StopForRestore(_)) => self.process(seen) == Process::Down,
+        let fences = match self.operations.main() {
+            Some(Operation::StopForRestore(_)) => self.process(observed) == Process::Down,
             other => matches!(other, Some(Operation::Fence(_))),
         };
         if let Duty::Fence(why) = &self.duty {
@@ -61,33 +61,33 @@ impl Core {
                 begin(Operation::Fence(why.clone()))
             };
         }
-        if !self.under_way.is_idle() {
+        if !self.operations.is_idle() {
             return Vec::new();
         }
-        if self.server.has_leftovers(seen.now) {
+        if self.server.has_leftovers(observed.now) {
             return begin(Operation::Fence(
                 "processes of a terminated PostgreSQL server are still running".to_owned(),
             ));
         }
-        if self.is_leaving() && self.process(seen) != Process::Down {
-            return if self.hosts_guest(seen) {
+        if self.is_leaving() && self.process(observed) != Process::Down {
+            return if self.runs_adopted(observed) {
                 Vec::new()
             } else {
-                begin(Operation::Stop(self.final_stop(seen)))
+                begin(Operation::Stop(self.final_stop(observed)))
             };
         }
-        if self.is_stopped_by_others(seen) {
+        if self.is_stopped_by_others(observed) {
             return begin(Operation::Stop(Stop::Begun));
         }
         if let Duty::MoveData(step) = self.duty {
             // The old copy must have stopped acknowledging commits before the new one gets its identity.
             if let Some(stop) = self
-                .stop_first(seen, None)
+                .stop_first(observed, None)
                 .filter(|_| matches!(step, DataMove::Lend(_)))
             {
                 return vec![stop];
             }
-            let is_due = self.retries.may(Kind::Exchange, seen.now) && !self.is_leaving();
+            let is_due = self.retries.may(Kind::Exchange, observed.now) && !self.is_leaving();
             return if is_due {
                 begin(Operation::MoveData(step))
             } else {
@@ -95,40 +95,40 @@ impl Core {
             };
         }
         // Also while the daemon stops: the end of the WAL is part of a primary's last report.
-        if let Some(look) = self.next_inspection(seen) {
+        if let Some(look) = self.next_inspection(observed) {
             return begin(look);
         }
-        if self.is_leaving() || self.is_held_back(seen) {
+        if self.is_leaving() || self.is_held_back(observed) {
             return Vec::new();
         }
-        match self.next_restart_step(seen) {
+        match self.next_restart_step(observed) {
             Some(operation) if operation.slot() == Slot::Main => begin(operation),
             checkpoint => {
                 let mut steps: Vec<Step> = checkpoint.into_iter().map(Step::Begin).collect();
-                steps.extend(self.towards_duty(seen));
+                steps.extend(self.towards_duty(observed));
                 steps
             }
         }
     }
 
-    fn final_stop(&self, seen: &Observation) -> Stop {
+    fn final_stop(&self, observed: &Observation) -> Stop {
         let bound = self
             .role
             .epoch()
-            .and_then(|_| seen.settings.primary_stop_bound_s());
+            .and_then(|_| observed.settings.primary_stop_bound_s());
         Stop::Leaving {
             patience_s: bound.unwrap_or(LEAVE_S),
         }
     }
 
     /// Aborts an operation whose duty has ended, or whose server someone else is stopping.
-    pub(super) fn drop_stale(&mut self, seen: &Observation) {
-        if self.is_proof_stale(seen) {
+    pub(super) fn drop_stale(&mut self, observed: &Observation) {
+        if self.is_proof_stale(observed) {
             self.abort(Slot::Proof);
         }
         // Commits may be waiting for a change of the synchronous set. The checkpoint is requested again afterward.
-        if let Some(Operation::MaintainPrimary { checkpoint: true, .. }) = self.under_way.main()
-            && self.is_set_change_due(seen)
+        if let Some(Operation::MaintainPrimary { checkpoint: true, .. }) = self.operations.main()
+            && self.is_set_change_due(observed)
         {
             self.abort(Slot::Main);
             self.slots.forget();
@@ -137,26 +137,26 @@ impl Core {
         if !matches!(
             self.duty,
             Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_)
-        ) && self.requests.again.is_none()
+        ) && self.requests.restart.is_none()
         {
             self.role.forget_prepared_stop();
             self.abort(Slot::Checkpoint);
         }
-        let Some(operation) = self.under_way.main().filter(|running| running.may_abort()) else {
+        let Some(operation) = self.operations.main().filter(|running| running.may_abort()) else {
             return;
         };
         let stale = match (operation, &self.duty) {
             (_, _) if self.is_leaving() => true,
             (running, _) if running.epoch().is_some() => self.role.epoch() != running.epoch(),
             // The operations above notice that themselves, and clean up.
-            (_, _) if self.is_stopped_by_others(seen) => true,
+            (_, _) if self.is_stopped_by_others(observed) => true,
             (Operation::Clone { .. }, duty) => !matches!(duty, Duty::Clone(..)),
             // No election and no commit waits for the archive.
             (Operation::ArchiveRemaining(_), duty) => {
                 !matches!(duty, Duty::Follow(_) | Duty::Clone(..) | Duty::Wait(_))
-                    || commits_wait_for_me(seen)
-                    || self.leaves_alone(seen)
-                    || self.process(seen) != Process::Down
+                    || commits_wait_for_me(observed)
+                    || self.leaves_alone(observed)
+                    || self.process(observed) != Process::Down
             }
             // While this operation has the server down, the end of its WAL is unknown and the duty is `Wait`.
             (Operation::RestartStandby { .. } | Operation::CopySlots { .. }, duty) => !matches!(
@@ -184,25 +184,26 @@ impl Core {
     }
 
     /// Reads missing information.
-    fn next_inspection(&self, seen: &Observation) -> Option<Operation> {
+    fn next_inspection(&self, observed: &Observation) -> Option<Operation> {
         let data = &self.data;
-        if data.data == Data::Unknown && self.retries.may(Kind::Inspect, seen.now) {
-            let founding = seen.state.system_id.is_none();
+        if data.data == Data::Unknown && self.retries.may(Kind::Inspect, observed.now) {
+            let founding = observed.state.system_id.is_none();
             return Some(Operation::Inspect { founding });
         }
-        let unread = matches!(data.data, Data::Present { end: None, .. }) && !self.may_exchange(seen);
-        let reads =
-            unread && self.process(seen) == Process::Down && self.retries.may(Kind::ReadEnd, seen.now);
+        let unread = matches!(data.data, Data::Present { end: None, .. }) && !self.may_exchange(observed);
+        let reads = unread
+            && self.process(observed) == Process::Down
+            && self.retries.may(Kind::ReadEnd, observed.now);
         let of_stopped = reads.then_some(Operation::ReadEnd {
             near: self.wal.last_location,
             received: None,
             timeline: data.timeline,
         });
-        of_stopped.or_else(|| self.read_received_wal(seen))
+        of_stopped.or_else(|| self.read_received_wal(observed))
     }
 
     /// Whether a start is postponed because it would only fail, and fill the disk or damage the data.
-    fn is_held_back(&self, seen: &Observation) -> bool {
+    fn is_held_back(&self, observed: &Observation) -> bool {
         let starts = matches!(
             self.duty,
             Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
@@ -211,27 +212,33 @@ impl Core {
         let asked = self.reinit.is_pending && matches!(self.duty, Duty::Clone(..));
         starts
             && !asked
-            && self.process(seen) == Process::Down
-            && (!self.health.is_known(seen.now) || self.health.stuck(seen.now).is_some())
+            && self.process(observed) == Process::Down
+            && (!self.health.is_known(observed.now) || self.health.stuck(observed.now).is_some())
     }
 
     /// The next operation of a restart that an operator has requested.
-    fn next_restart_step(&self, seen: &Observation) -> Option<Operation> {
-        let again = self.requests.again.as_ref().filter(|again| !again.only_start)?;
-        match (&self.duty, self.process(seen)) {
+    fn next_restart_step(&self, observed: &Observation) -> Option<Operation> {
+        let restart = self
+            .requests
+            .restart
+            .as_ref()
+            .filter(|restart| !restart.only_start)?;
+        match (&self.duty, self.process(observed)) {
             (Duty::Serve(epoch), _)
-                if again.ending.is_none() && self.role.verified_epoch() == Some(*epoch) =>
+                if restart.ending.is_none() && self.role.verified_epoch() == Some(*epoch) =>
             {
                 if self.may_stop() {
                     return Some(Operation::Stop(Stop::Restart(*epoch)));
                 }
-                self.checkpoint_before(seen, *epoch, Before::Restart)
+                self.checkpoint_before(observed, *epoch, Before::Restart)
             }
             (Duty::Follow(_) | Duty::StandbyWithoutUpstream, Process::Up(Some(Role::Replica)))
-                if !again.begun =>
+                if !restart.begun =>
             {
-                let wanted = self.configuration(seen, seen.upstream_endpoint().as_ref());
-                let timeout_s = again.timeout_s.unwrap_or(wanted.settings.primary_start_timeout_s);
+                let wanted = self.configuration(observed, observed.upstream_endpoint().as_ref());
+                let timeout_s = restart
+                    .timeout_s
+                    .unwrap_or(wanted.settings.primary_start_timeout_s);
                 Some(Operation::RestartStandby { wanted, timeout_s })
             }
             _ => None,
@@ -239,82 +246,84 @@ impl Core {
     }
 
     /// The checkpoint before a stop, unless it is written or being written.
-    fn checkpoint_before(&self, seen: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
+    fn checkpoint_before(&self, observed: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
         let is_due = self.role.prepared_stop().is_none()
-            && self.under_way.checkpoint.is_none()
-            && self.retries.may(Kind::Checkpoint, seen.now);
+            && self.operations.checkpoint.is_none()
+            && self.retries.may(Kind::Checkpoint, observed.now);
         is_due.then_some(Operation::Prepare { epoch, before })
     }
 
-    fn configuration(&self, seen: &Observation, upstream: Option<&Endpoint>) -> DesiredConfig {
-        let alone = self.primary.is_gone(seen.now);
+    fn configuration(&self, observed: &Observation, upstream: Option<&Endpoint>) -> DesiredConfig {
+        let alone = self.primary.is_gone(observed.now);
         DesiredConfig {
-            restore: self.restore_gate(seen),
-            is_awaited: !seen.is_holder() && self.primary.is_awaited(seen.now),
-            ..wanted(seen, upstream, &self.ledger, alone)
+            restore: self.restore_gate(observed),
+            is_awaited: !observed.is_holder() && self.primary.is_awaited(observed.now),
+            ..wanted(observed, upstream, &self.ledger, alone)
         }
     }
 
-    fn towards_duty(&self, seen: &Observation) -> Vec<Step> {
+    fn towards_duty(&self, observed: &Observation) -> Vec<Step> {
         let interrupted = self.ledger.doing.is_some();
         match &self.duty {
-            Duty::Wait(_) if self.divergence().is_some() => self.disconnect(seen).into_iter().collect(),
+            Duty::Wait(_) if self.divergence().is_some() => self.disconnect(observed).into_iter().collect(),
             Duty::Wait(_) | Duty::AwaitLease(_) | Duty::Fence(_) | Duty::MoveData(_) => Vec::new(),
             Duty::End(epoch) => vec![Step::End(*epoch)],
             Duty::BecomePrimary {
                 epoch,
                 origin,
                 timeline,
-            } => vec![self.become_primary(seen, *epoch, *origin, *timeline)],
-            Duty::Serve(epoch) => self.serve(seen, *epoch),
-            Duty::StepDown(epoch) => self.switch_over(seen, *epoch),
-            Duty::ChangeVersion(epoch) => self.change_version(seen, *epoch),
-            Duty::Exchange => self.exchange(seen),
-            Duty::StopForRestore(epoch) => self.stop_for_restore(seen, *epoch),
+            } => vec![self.become_primary(observed, *epoch, *origin, *timeline)],
+            Duty::Serve(epoch) => self.serve(observed, *epoch),
+            Duty::StepDown(epoch) => self.switch_over(observed, *epoch),
+            Duty::ChangeVersion(epoch) => self.change_version(observed, *epoch),
+            Duty::Exchange => self.exchange(observed),
+            Duty::StopForRestore(epoch) => self.stop_for_restore(observed, *epoch),
             Duty::Demote(_) => vec![Step::Begin(Operation::Stop(Stop::Demoted))],
-            Duty::Withdraw(why) => self.stop_first(seen, Some(why.clone())).into_iter().collect(),
-            Duty::Promise(epoch) => self.promise(seen, *epoch).into_iter().collect(),
+            Duty::Withdraw(why) => self.stop_first(observed, Some(why.clone())).into_iter().collect(),
+            Duty::Promise(epoch) => self.promise(observed, *epoch).into_iter().collect(),
             // After an interrupted operation the data is inspected before anything starts.
             Duty::Follow(_) | Duty::StandbyWithoutUpstream if interrupted => vec![Step::Inspect],
-            Duty::Follow(_) if self.ledger.guest => vec![Step::TakeOwnership],
-            Duty::Follow(_) => self.follow(seen).map(Step::Begin).into_iter().collect(),
+            Duty::Follow(_) if self.ledger.is_adopted => vec![Step::TakeOwnership],
+            Duty::Follow(_) => self.follow(observed).map(Step::Begin).into_iter().collect(),
             Duty::StandbyWithoutUpstream => self
-                .start_without_upstream(seen)
+                .start_without_upstream(observed)
                 .map(Step::Begin)
                 .into_iter()
                 .collect(),
-            Duty::Rewind(_, why) => self.rewind(seen, why).into_iter().collect(),
-            Duty::Clone(_, why) => self.clone_data(seen, why).into_iter().collect(),
+            Duty::Rewind(_, why) => self.rewind(observed, why).into_iter().collect(),
+            Duty::Clone(_, why) => self.clone_data(observed, why).into_iter().collect(),
         }
     }
 
     fn become_primary(
         &self,
-        seen: &Observation,
+        observed: &Observation,
         epoch: Epoch,
         origin: Origin,
         timeline: Option<Timeline>,
     ) -> Step {
-        let wanted = self.configuration(seen, None);
-        let up = self.process(seen) == Process::Up(Some(Role::Replica));
+        let wanted = self.configuration(observed, None);
+        let up = self.process(observed) == Process::Up(Some(Role::Replica));
         // The last primary may have been lost before this standby reached its timeline, whose number must be skipped too.
-        let own_timeline = self.postmaster.timeline(seen).max(self.data.timeline);
-        Step::Begin(match (origin, up, timeline.zip(seen.state.timeline())) {
+        let own_timeline = self.postmaster.timeline(observed).max(self.data.timeline);
+        Step::Begin(match (origin, up, timeline.zip(observed.state.timeline())) {
             (Origin::Promotion, true, Some((target, current))) => Operation::Promote {
                 epoch,
                 wanted,
                 timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
-                min_lsn: seen.state.min_wal.map(|min| min.lsn),
-                slots: self.slots.needed(seen, true).keep,
-                incomplete: self.slots.incomplete(seen),
+                min_lsn: observed.state.min_wal.map(|min| min.lsn),
+                slots: self.slots.needed(observed, true).keep,
+                incomplete: self.slots.incomplete(observed),
             },
-            (Origin::Bootstrap, false, _) if self.hosts_guest(seen) => Operation::Adopt { epoch, wanted },
+            (Origin::Bootstrap, false, _) if self.runs_adopted(observed) => {
+                Operation::Adopt { epoch, wanted }
+            }
             (Origin::Bootstrap, false, _) if matches!(self.data.data, Data::Broken(_)) => Operation::Clear,
             (Origin::Bootstrap, false, _) => Operation::Bootstrap {
                 epoch,
                 wanted,
                 create: !matches!(self.data.data, Data::Present { .. }),
-                others: seen.newest_timeline(),
+                others: observed.newest_timeline(),
             },
             (Origin::Restart, false, _) => Operation::Restart {
                 epoch,
@@ -327,10 +336,10 @@ impl Core {
     }
 
     /// Takes over a postmaster in its epoch after a restart of the daemon, which does not know how far the promotion had come.
-    fn resume(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
-        let reserved = seen.state.primacy.origin().and_then(|(_, timeline)| timeline);
-        let found = seen.probe().map(|probe| probe.timeline);
-        let why = match (self.process(seen), found) {
+    fn resume(&self, observed: &Observation, epoch: Epoch) -> Option<Operation> {
+        let reserved = observed.state.primacy.origin().and_then(|(_, timeline)| timeline);
+        let found = observed.probe().map(|probe| probe.timeline);
+        let why = match (self.process(observed), found) {
             _ if self.ledger.doing.is_some() => "its bootstrap was interrupted".to_owned(),
             (Process::Up(Some(Role::Primary)), Some(found)) if reserved.is_none() || found == reserved => {
                 let timeline = reserved;
@@ -350,29 +359,33 @@ impl Core {
         Some(Operation::Fence(why))
     }
 
-    fn serve(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
+    fn serve(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
         if self.role.verified_epoch() != Some(epoch) {
-            return self.resume(seen, epoch).map(Step::Begin).into_iter().collect();
+            return self
+                .resume(observed, epoch)
+                .map(Step::Begin)
+                .into_iter()
+                .collect();
         }
-        if self.read_back.awaits_record(seen) {
+        if self.read_back.awaits_record(observed) {
             return Vec::new();
         }
-        let wanted = self.configuration(seen, None);
+        let wanted = self.configuration(observed, None);
         if self.replication.is_outdated(&wanted) {
             let answers = true;
-            let is_due = self.retries.may(Kind::Configure, seen.now);
+            let is_due = self.retries.may(Kind::Configure, observed.now);
             let configure = is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }));
             return configure.into_iter().collect();
         }
-        let proof = self.due_proof(seen, epoch);
+        let proof = self.due_proof(observed, epoch);
         let checkpoint = !self.role.is_checkpointed();
-        if checkpoint && self.primary.is_awaited(seen.now) {
+        if checkpoint && self.primary.is_awaited(observed.now) {
             return proof.into_iter().map(Step::Begin).collect();
         }
-        let work = self.slots.due_on_primary(seen, &self.ledger, !checkpoint);
+        let work = self.slots.due_on_primary(observed, &self.ledger, !checkpoint);
         let is_urgent = work.as_ref().is_some_and(|work| self.slots.has_newcomer(work));
         let is_due =
-            is_urgent || (checkpoint || work.is_some()) && self.retries.may(Kind::Maintain, seen.now);
+            is_urgent || (checkpoint || work.is_some()) && self.retries.may(Kind::Maintain, observed.now);
         let chores = is_due.then(|| Operation::MaintainPrimary {
             checkpoint,
             work: work.map(Box::new),
@@ -380,47 +393,64 @@ impl Core {
         proof.into_iter().chain(chores).map(Step::Begin).collect()
     }
 
-    /// The proof that is owed, if it may begin now.
-    fn due_proof(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
-        let may_begin = self.under_way.proof.is_none() && self.retries.may(Kind::Prove, seen.now);
-        may_begin.then(|| self.replication.owed_proof(seen, epoch, self.role.has_barrier()))?
+    /// The pending proof, if it may begin now.
+    fn due_proof(&self, observed: &Observation, epoch: Epoch) -> Option<Operation> {
+        let may_begin = self.operations.proof.is_none() && self.retries.may(Kind::Prove, observed.now);
+        may_begin.then(|| {
+            self.replication
+                .pending_proof(observed, epoch, self.role.has_barrier())
+        })?
     }
 
     /// Whether the primary has to write `synchronous_standby_names`, or to prove it.
-    fn is_set_change_due(&self, seen: &Observation) -> bool {
+    fn is_set_change_due(&self, observed: &Observation) -> bool {
         let written = self.replication.configured.as_ref();
-        written.is_none_or(|written| written.names != self.configuration(seen, None).names)
+        written.is_none_or(|written| written.names != self.configuration(observed, None).names)
             || self
                 .role
                 .verified_epoch()
-                .is_some_and(|epoch| self.due_proof(seen, epoch).is_some())
+                .is_some_and(|epoch| self.due_proof(observed, epoch).is_some())
     }
 
     /// Serves while the checkpoint before a stop is written.
-    pub(super) fn serve_and_prepare(&self, seen: &Observation, epoch: Epoch, before: Before) -> Vec<Step> {
-        let checkpoint = self.checkpoint_before(seen, epoch, before).map(Step::Begin);
-        checkpoint.into_iter().chain(self.serve(seen, epoch)).collect()
+    pub(super) fn serve_and_prepare(
+        &self,
+        observed: &Observation,
+        epoch: Epoch,
+        before: Before,
+    ) -> Vec<Step> {
+        let checkpoint = self.checkpoint_before(observed, epoch, before).map(Step::Begin);
+        checkpoint
+            .into_iter()
+            .chain(self.serve(observed, epoch))
+            .collect()
     }
 
-    /// Whether the running proof is not the one that is owed.
-    fn is_proof_stale(&self, seen: &Observation) -> bool {
-        let running = self.under_way.proof.as_ref();
+    /// Whether the running proof is not the one that is due.
+    fn is_proof_stale(&self, observed: &Observation) -> bool {
+        let running = self.operations.proof.as_ref();
         let synced = running.and_then(|running| match running.operation {
             Operation::Prove { synced, .. } => Some(synced),
             _ => None,
         });
-        synced.is_some_and(|synced| !self.is_serving() || owed(&seen.state, synced.epoch) != synced)
+        synced.is_some_and(|synced| {
+            !self.is_serving() || due_sync_proof(&observed.state, synced.epoch) != synced
+        })
     }
 
     /// Serves until the checkpoint is written, then stops PostgreSQL for the next primary.
-    fn switch_over(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-        let asked = seen.state.switchover.as_ref();
+    fn switch_over(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
+        let asked = observed.state.switchover.as_ref();
         let Some((asked, begun)) = asked.and_then(|asked| Some((asked, asked.of(epoch)?))) else {
             return Vec::new();
         };
         // A primary that has not completed its start has nothing to write.
         if !self.may_stop() && self.role.verified_epoch() == Some(epoch) {
-            return self.serve_and_prepare(seen, epoch, Before::Switchover(asked.word(), begun.to.clone()));
+            return self.serve_and_prepare(
+                observed,
+                epoch,
+                Before::Switchover(asked.word(), begun.to.clone()),
+            );
         }
         vec![Step::Begin(Operation::Stop(Stop::Switchover {
             word: asked.word(),
@@ -429,33 +459,33 @@ impl Core {
     }
 
     /// Serves until both servers have written a checkpoint, then has the second one take over.
-    fn change_version(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-        let Some(upgrade) = seen.state.cutover() else {
+    fn change_version(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
+        let Some(upgrade) = observed.state.cutover() else {
             return Vec::new();
         };
-        let wanted = self.configuration(seen, None);
+        let wanted = self.configuration(observed, None);
         let settings = &wanted.settings;
         let change = VersionChange {
             epoch,
             upgrade: Box::new(upgrade.clone()),
             settings: settings.clone(),
-            slots: self.slots.needed(seen, true).keep,
-            standbys: standbys_needed(&seen.state, settings),
+            slots: self.slots.needed(observed, true).keep,
+            standbys: standbys_needed(&observed.state, settings),
         };
         if !self.may_stop() {
-            return self.serve_and_prepare(seen, epoch, Before::ChangeVersion(change));
+            return self.serve_and_prepare(observed, epoch, Before::ChangeVersion(change));
         }
-        let is_due = self.retries.may(Kind::ChangeVersion, seen.now);
+        let is_due = self.retries.may(Kind::ChangeVersion, observed.now);
         is_due
             .then_some(Step::Begin(Operation::ChangeVersion { change, wanted }))
             .into_iter()
             .collect()
     }
 
-    fn exchange(&self, seen: &Observation) -> Vec<Step> {
-        let upgrade = seen.state.upgrade();
+    fn exchange(&self, observed: &Observation) -> Vec<Step> {
+        let upgrade = observed.state.upgrade();
         let since = upgrade
-            .filter(|_| self.retries.may(Kind::Exchange, seen.now))
+            .filter(|_| self.retries.may(Kind::Exchange, observed.now))
             .map(|upgrade| upgrade.generation);
         since
             .map(|since| Step::Begin(Operation::Exchange(since)))
@@ -463,66 +493,74 @@ impl Core {
             .collect()
     }
 
-    fn promise(&self, seen: &Observation, epoch: Epoch) -> Option<Step> {
-        let running = matches!(self.process(seen), Process::Up(_));
+    fn promise(&self, observed: &Observation, epoch: Epoch) -> Option<Step> {
+        let running = matches!(self.process(observed), Process::Up(_));
         let near = self.data.end.map(|end| end.lsn).filter(|_| !running);
-        self.retries.may(Kind::Promise, seen.now).then(|| {
+        self.retries.may(Kind::Promise, observed.now).then(|| {
             Step::Begin(Operation::Promise {
                 epoch,
-                wanted: self.configuration(seen, None),
+                wanted: self.configuration(observed, None),
                 running,
                 near,
             })
         })
     }
 
-    fn follow(&self, seen: &Observation) -> Option<Operation> {
-        if let Some(stop) = self.fetch_wal_again(seen).or_else(|| self.restart_stalled(seen)) {
+    fn follow(&self, observed: &Observation) -> Option<Operation> {
+        if let Some(stop) = self
+            .fetch_wal_again(observed)
+            .or_else(|| self.restart_stalled(observed))
+        {
             return Some(stop);
         }
-        let upstream = seen.upstream_endpoint();
+        let upstream = observed.upstream_endpoint();
         // A standby leader runs even if the node file permits none of its hosts.
-        if upstream.is_none() && !matches!(seen.upstream(), Upstream::Remote | Upstream::Archive) {
+        if upstream.is_none() && !matches!(observed.upstream(), Upstream::Remote | Upstream::Archive) {
             return None;
         }
-        let wanted = self.configuration(seen, upstream.as_ref());
+        let wanted = self.configuration(observed, upstream.as_ref());
         let is_other = self.replication.configured.as_ref() != Some(&wanted);
-        match self.process(seen) {
-            Process::Down if self.defers_start(seen) => None,
-            Process::Down if self.retries.may(Kind::Start, seen.now) => self
-                .archive_remaining(seen)
+        match self.process(observed) {
+            Process::Down if self.defers_start(observed) => None,
+            Process::Down if self.retries.may(Kind::Start, observed.now) => self
+                .archive_remaining(observed)
                 .or(Some(Operation::StartStandby(wanted))),
             Process::Up(Some(Role::Replica))
-                if self.replication.is_outdated(&wanted) && self.retries.may(Kind::Configure, seen.now) =>
+                if self.replication.is_outdated(&wanted)
+                    && self.retries.may(Kind::Configure, observed.now) =>
             {
                 let answers = true;
                 Some(Operation::Configure { wanted, answers })
             }
             // A standby that is not consistent yet accepts no connections, and may need WAL of this primary to become so.
-            Process::Up(None) if is_other && is_mute(seen) && self.retries.may(Kind::Configure, seen.now) => {
+            Process::Up(None)
+                if is_other && is_mute(observed) && self.retries.may(Kind::Configure, observed.now) =>
+            {
                 let answers = false;
                 Some(Operation::Configure { wanted, answers })
             }
-            Process::Up(Some(Role::Replica)) if is_blocked(seen) => {
-                let readers = may_be_synchronous(seen);
+            Process::Up(Some(Role::Replica)) if is_blocked(observed) => {
+                let readers = may_be_synchronous(observed);
                 self.retries
-                    .may(Kind::Unblock, seen.now)
+                    .may(Kind::Unblock, observed.now)
                     .then_some(Operation::Unblock { readers })
             }
             Process::Up(Some(Role::Replica))
-                if is_replay_paused(seen) && self.retries.may(Kind::Raise, seen.now) =>
+                if is_replay_paused(observed) && self.retries.may(Kind::Raise, observed.now) =>
             {
                 Some(Operation::RestartForParameters(wanted))
             }
             Process::Up(Some(Role::Replica)) => {
                 let restart = self
                     .slots
-                    .restart(seen, wanted)
-                    .filter(|_| self.retries.may(Kind::CopySlots, seen.now));
+                    .restart(observed, wanted)
+                    .filter(|_| self.retries.may(Kind::CopySlots, observed.now));
                 restart.or_else(|| {
-                    let work = self.slots.due_on_standby(seen, &self.ledger, &self.pledge)?;
+                    let work = self
+                        .slots
+                        .due_on_standby(observed, &self.ledger, &self.failsafe)?;
                     self.retries
-                        .may(Kind::SyncSlots, seen.now)
+                        .may(Kind::SyncSlots, observed.now)
                         .then(|| Operation::SyncStandbySlots(Box::new(work)))
                 })
             }
@@ -531,27 +569,27 @@ impl Core {
     }
 
     /// Whether clients are waiting for a new primary to prove other standbys. This one would only compete with those.
-    fn defers_start(&self, seen: &Observation) -> bool {
+    fn defers_start(&self, observed: &Observation) -> bool {
         let is_needed =
-            |quorum: &Quorum| quorum.members.is_empty() || quorum.members.contains_key(&seen.config.name);
-        self.primary.is_awaited(seen.now)
-            && !seen.state.sync.current().is_some_and(is_needed)
-            && seen.now.since(self.primary.epoch_since()) < DEFER_START_MS
+            |quorum: &Quorum| quorum.members.is_empty() || quorum.members.contains_key(&observed.config.name);
+        self.primary.is_awaited(observed.now)
+            && !observed.state.sync.current().is_some_and(is_needed)
+            && observed.now.since(self.primary.epoch_since()) < DEFER_START_MS
     }
 
     /// Ends the stream of a diverged standby, which must neither receive nor acknowledge the primary's WAL.
-    fn disconnect(&self, seen: &Observation) -> Option<Step> {
-        let (wanted, answers) = (self.configuration(seen, None), true);
-        let is_due = self.process(seen) == Process::Up(Some(Role::Replica))
+    fn disconnect(&self, observed: &Observation) -> Option<Step> {
+        let (wanted, answers) = (self.configuration(observed, None), true);
+        let is_due = self.process(observed) == Process::Up(Some(Role::Replica))
             && self.replication.is_outdated(&wanted)
-            && self.retries.may(Kind::Configure, seen.now);
+            && self.retries.may(Kind::Configure, observed.now);
         is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }))
     }
 
     /// A former primary may hold the only copy of unarchived WAL, which a clone or its first restartpoint as a standby would remove.
     /// So it first archives what is older than the primary's own WAL; the primary archives the rest.
-    fn archive_remaining(&self, seen: &Observation) -> Option<Operation> {
-        let archives = seen.holder_report()?.0.report.archive.is_some();
+    fn archive_remaining(&self, observed: &Observation) -> Option<Operation> {
+        let archives = observed.holder_report()?.0.report.archive.is_some();
         let was_primary = self.ledger.used > Epoch(0) && self.ledger.doing.is_none();
         let has_remaining = matches!(
             self.role,
@@ -559,38 +597,40 @@ impl Core {
                 has_archived_remaining: false
             }
         );
-        let is_due = archives && was_primary && has_remaining && !commits_wait_for_me(seen);
-        let (_, before) = seen.primary_oldest().filter(|_| is_due)?;
+        let is_due = archives && was_primary && has_remaining && !commits_wait_for_me(observed);
+        let (_, before) = observed.primary_oldest().filter(|_| is_due)?;
         Some(Operation::ArchiveRemaining(Remaining {
-            system_id: seen.state.system_id?,
+            system_id: observed.state.system_id?,
             timeline: self.ledger.reached?,
             before,
         }))
     }
 
     /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.
-    fn start_without_upstream(&self, seen: &Observation) -> Option<Operation> {
-        let starts = self.process(seen) == Process::Down && self.retries.may(Kind::Start, seen.now);
-        starts.then(|| Operation::StartStandby(self.configuration(seen, seen.upstream_endpoint().as_ref())))
+    fn start_without_upstream(&self, observed: &Observation) -> Option<Operation> {
+        let starts = self.process(observed) == Process::Down && self.retries.may(Kind::Start, observed.now);
+        starts.then(|| {
+            Operation::StartStandby(self.configuration(observed, observed.upstream_endpoint().as_ref()))
+        })
     }
 
     /// Stops a running server cleanly. Then the end of its WAL is read from disk, and the duty is decided again.
-    fn stop_first(&self, seen: &Observation, why: Option<String>) -> Option<Step> {
-        let runs = self.process(seen) != Process::Down;
+    fn stop_first(&self, observed: &Observation, why: Option<String>) -> Option<Step> {
+        let runs = self.process(observed) != Process::Down;
         runs.then_some(Step::Begin(Operation::Stop(Stop::Standby { why })))
     }
 
-    fn rewind(&self, seen: &Observation, why: &str) -> Option<Step> {
-        if let Some(stop) = self.stop_first(seen, None) {
+    fn rewind(&self, observed: &Observation, why: &str) -> Option<Step> {
+        if let Some(stop) = self.stop_first(observed, None) {
             return Some(stop);
         }
         // Without a link, pg_rewind would fail, and the data would be replaced by a clone.
-        if !self.retries.may(Kind::Rewind, seen.now) || self.tests.lacks_link(seen) {
+        if !self.retries.may(Kind::Rewind, observed.now) || self.tests.lacks_link(observed) {
             return None;
         }
-        let effective = &seen.effective;
-        let (from, has_source) = match super::rebuild::rewind_source(seen) {
-            _ if !seen.state.primacy.is_standby() => (seen.primary_endpoint(true), true),
+        let effective = &observed.effective;
+        let (from, has_source) = match super::rebuild::rewind_source(observed) {
+            _ if !observed.state.primacy.is_standby() => (observed.primary_endpoint(true), true),
             None | Some((_, RewindSource::Unusable)) => (None, false),
             Some((endpoint, source)) => ((source == RewindSource::Ready).then_some(endpoint), true),
         };
@@ -605,86 +645,88 @@ impl Core {
                 "pg_rewind reported that no rewind is required, but {why}"
             )));
         }
-        let (copy, why) = (self.new_copy(seen), why.to_owned());
+        let (copy, why) = (self.new_copy(observed), why.to_owned());
         let from = from?;
         Some(Step::Begin(Operation::Rewind {
             from,
             copy,
-            history: self.cluster_history(seen),
+            history: self.cluster_history(observed),
             why,
         }))
     }
 
-    fn clone_data(&self, seen: &Observation, why: &str) -> Option<Step> {
-        if let Some(stop) = self.stop_first(seen, None) {
+    fn clone_data(&self, observed: &Observation, why: &str) -> Option<Step> {
+        if let Some(stop) = self.stop_first(observed, None) {
             return Some(stop);
         }
-        if !self.retries.may(Kind::Clone, seen.now) {
+        if !self.retries.may(Kind::Clone, observed.now) {
             return None;
         }
-        if let Some(archive) = self.archive_remaining(seen) {
+        if let Some(archive) = self.archive_remaining(observed) {
             return Some(Step::Begin(archive));
         }
-        let methods = seen
+        let methods = observed
             .followed_cluster()
-            .map(|elsewhere| elsewhere.replica_methods.clone());
-        let (asked, removes) = (&self.reinit, seen.effective.remove_on_diverged_timelines);
+            .map(|followed| followed.replica_methods.clone());
+        let (asked, removes) = (&self.reinit, observed.effective.remove_on_diverged_timelines);
         let diverged = self.data.data != Data::Absent && !asked.is_pending;
         if diverged && removes == Some(false) {
             return Some(Step::Blocked(format!(
                 "{why}, and remove_data_directory_on_diverged_timelines is false"
             )));
         }
-        let Some(primary) = seen.primary_endpoint(false) else {
-            return self.restore_data(seen, methods.unwrap_or_default(), why);
+        let Some(primary) = observed.primary_endpoint(false) else {
+            return self.restore_data(observed, methods.unwrap_or_default(), why);
         };
-        let sources = match asked.from_leader || seen.is_standby_leader() {
-            true => vec![primary],
-            false => seen.clone_sources(primary),
+        let sources = if asked.from_leader || observed.is_standby_leader() {
+            vec![primary]
+        } else {
+            observed.clone_sources(primary)
         };
         // What failed with one source may succeed with the next.
         let at = sources.get(self.retries.clones as usize % sources.len())?.clone();
-        let system_id = self.expected_system_id(seen);
-        let keeps_old = system_id != seen.state.system_id || asked.keeps_old;
-        let rebuilds = asked.rebuilds && seen.settings.postgresql.use_slots;
+        let system_id = self.expected_system_id(observed);
+        let keeps_old = system_id != observed.state.system_id || asked.keeps_old;
+        let rebuilds = asked.rebuilds && observed.settings.postgresql.use_slots;
         let from = Source {
-            spaces: seen.tablespaces_of(&at),
+            spaces: observed.tablespaces_of(&at),
             at: Some(at),
             system_id,
             made: self.retries.copies,
             // Another method may overwrite the old data, or restore a backup of it.
-            methods: match keeps_old {
-                true => vec!["basebackup".to_owned()],
-                false => methods.unwrap_or_default(),
+            methods: if keeps_old {
+                vec!["basebackup".to_owned()]
+            } else {
+                methods.unwrap_or_default()
             },
             keeps_old,
-            slot: seen
+            slot: observed
                 .followed_cluster()
                 .filter(|_| rebuilds)
-                .and_then(|elsewhere| elsewhere.slot.clone()),
+                .and_then(|followed| followed.slot.clone()),
             may_remove: asked.is_pending || removes == Some(true),
-            repository: seen
+            repository: observed
                 .state
                 .timeline()
-                .filter(|_| !asked.from_leader && seen.has_backup()),
+                .filter(|_| !asked.from_leader && observed.has_backup()),
         };
-        let (copy, why): (Incarnation, String) = (self.new_copy(seen), why.to_owned());
+        let (copy, why): (Incarnation, String) = (self.new_copy(observed), why.to_owned());
         Some(Step::Begin(Operation::Clone {
             from,
             copy,
-            history: self.cluster_history(seen),
+            history: self.cluster_history(observed),
             why,
         }))
     }
 
     /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
-    fn restore_data(&self, seen: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
-        let awaits_nobody = self.primary.is_gone(seen.now) || seen.follows_archive();
-        let is_due = self.data.data == Data::Absent && awaits_nobody && seen.restores_alone();
+    fn restore_data(&self, observed: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
+        let awaits_nobody = self.primary.is_gone(observed.now) || observed.follows_archive();
+        let is_due = self.data.data == Data::Absent && awaits_nobody && observed.restores_alone();
         let from = Source {
             at: None,
             spaces: Vec::new(),
-            system_id: seen.state.system_id,
+            system_id: observed.state.system_id,
             made: self.retries.copies,
             methods,
             may_remove: false,
@@ -693,11 +735,11 @@ impl Core {
             repository: None,
         };
         is_due.then(|| {
-            let (copy, why) = (self.new_copy(seen), why.to_owned());
+            let (copy, why) = (self.new_copy(observed), why.to_owned());
             Step::Begin(Operation::Clone {
                 from,
                 copy,
-                history: self.cluster_history(seen),
+                history: self.cluster_history(observed),
                 why,
             })
         })
@@ -705,41 +747,41 @@ impl Core {
 }
 
 /// Whether the server has not answered yet, but has passed its first steps, in which a signal would end it.
-fn is_mute(seen: &Observation) -> bool {
-    let is_this = seen.probed.postmaster == seen.guard.postmaster;
-    let since = seen.probed.failing_since;
-    is_this && since.is_some_and(|since| seen.now.since(since) > MUTE_MS)
+fn is_mute(observed: &Observation) -> bool {
+    let is_this = observed.probed.postmaster == observed.guard.postmaster;
+    let since = observed.probed.failing_since;
+    is_this && since.is_some_and(|since| observed.now.since(since) > MUTE_MS)
 }
 
 /// Whether this standby cannot begin to stream, which only its startup process can arrange: that waits for the old WAL receiver
 /// to exit, or for a query. Queries go first unless commits may be waiting for this standby.
-fn is_blocked(seen: &Observation) -> bool {
-    seen.probe().is_some_and(|probe| {
+fn is_blocked(observed: &Observation) -> bool {
+    observed.probe().is_some_and(|probe| {
         probe.wal_receiver.as_deref() == Some("stopping")
-            || probe.replay_conflict && !probe.is_streaming() && may_be_synchronous(seen)
+            || probe.replay_conflict && !probe.is_streaming() && may_be_synchronous(observed)
     })
 }
 
-fn may_be_synchronous(seen: &Observation) -> bool {
-    let member = seen.state.member(&seen.config.name);
-    seen.state.sync.is_on() && !seen.follows_archive() && member.is_some_and(may_acknowledge)
+fn may_be_synchronous(observed: &Observation) -> bool {
+    let member = observed.state.member(&observed.config.name);
+    observed.state.sync.is_on() && !observed.follows_archive() && member.is_some_and(may_acknowledge)
 }
 
-fn is_replay_paused(seen: &Observation) -> bool {
-    seen.probe().is_some_and(|probe| probe.replay_paused)
+fn is_replay_paused(observed: &Observation) -> bool {
+    observed.probe().is_some_and(|probe| probe.replay_paused)
 }
 
 /// Whether the primary cannot commit until this member streams. A standby that fails is soon removed from the quorum.
-fn commits_wait_for_me(seen: &Observation) -> bool {
+fn commits_wait_for_me(observed: &Observation) -> bool {
     let acknowledges = |other: &AgedReport| {
         let report = &other.report;
-        report.member() != &seen.config.name
-            && seen
+        report.member() != &observed.config.name
+            && observed
                 .state
                 .sync
                 .acknowledges(report.member(), report.info.incarnation)
     };
-    seen.settings.synchronous_mode_strict
-        && seen.state.sync.is_on()
-        && !seen.answer.digest.iter().any(acknowledges)
+    observed.settings.synchronous_mode_strict
+        && observed.state.sync.is_on()
+        && !observed.answer.digest.iter().any(acknowledges)
 }

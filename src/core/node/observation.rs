@@ -191,8 +191,8 @@ impl Observation {
     pub(super) fn holder_report(&self) -> Option<(&AgedReport, u64, Epoch)> {
         let (holder, epoch) = self.state.primacy.held()?;
         let digest = &self.answer.digest;
-        let seen = digest.iter().find(|seen| seen.report.member() == holder)?;
-        Some((seen, seen.age_ms + self.now.since(self.answer.at), epoch))
+        let aged = digest.iter().find(|aged| aged.report.member() == holder)?;
+        Some((aged, aged.age_ms + self.now.since(self.answer.at), epoch))
     }
 
     /// The recent reports of the other members.
@@ -210,16 +210,16 @@ impl Observation {
     /// The last reported WAL position of the serving primary, and whether it was reported after `read_at`, when the end of
     /// the local WAL was read.
     pub(super) fn primary_position(&self, read_at: Moment) -> Option<(Lsn, bool)> {
-        let (seen, age_ms, epoch) = self.holder_report()?;
-        if !view::leads(&self.state, &seen.report, epoch) {
+        let (aged, age_ms, epoch) = self.holder_report()?;
+        if !view::leads(&self.state, &aged.report, epoch) {
             return None;
         }
-        let position = seen.report.postgres.as_ref()?.location?;
+        let position = aged.report.postgres.as_ref()?.location?;
         if age_ms > STALE_MS {
             return None;
         }
         // The report itself may be up to one probe older.
-        let older_ms = seen.age_ms + 2 * self.settings.report_interval_ms;
+        let older_ms = aged.age_ms + 2 * self.settings.report_interval_ms;
         Some((position, self.answer.at.0.saturating_sub(older_ms) > read_at.0))
     }
 
@@ -229,14 +229,14 @@ impl Observation {
         if self.is_standby_leader() {
             return self.remote_endpoint();
         }
-        let (seen, age_ms, epoch) = self.holder_report()?;
-        let serves = view::leads(&self.state, &seen.report, epoch);
-        let ready = !checkpointed || seen.report.postgres.as_ref().is_some_and(|p| p.checkpointed);
+        let (aged, age_ms, epoch) = self.holder_report()?;
+        let serves = view::leads(&self.state, &aged.report, epoch);
+        let ready = !checkpointed || aged.report.postgres.as_ref().is_some_and(|p| p.checkpointed);
         let there_ms = (5 * self.settings.report_interval_ms).max(THERE_MS);
         if !(serves && ready && age_ms < there_ms) {
             return None;
         }
-        self.state.member(seen.report.member())?.info.postgres.clone()
+        self.state.member(aged.report.member())?.info.postgres.clone()
     }
 
     /// The agreed primary and where its PostgreSQL accepts connections, whether or not it serves.
@@ -247,7 +247,7 @@ impl Observation {
 
     /// Tablespaces of the server at this address, from the last report of its node.
     pub(super) fn tablespaces_of(&self, endpoint: &Endpoint) -> Vec<Tablespace> {
-        let mut reports = self.answer.digest.iter().map(|seen| &seen.report);
+        let mut reports = self.answer.digest.iter().map(|aged| &aged.report);
         let found = reports.find(|report| report.info.postgres.as_ref() == Some(endpoint));
         found
             .and_then(|report| report.postgres.as_ref())
@@ -260,11 +260,11 @@ impl Observation {
     pub(super) fn clone_sources(&self, primary: Endpoint) -> Vec<Endpoint> {
         let age_ms = self.now.since(self.answer.at);
         let standbys = |clonefrom: bool| {
-            self.answer.digest.iter().filter_map(move |seen| {
-                let name = seen.report.member();
+            self.answer.digest.iter().filter_map(move |aged| {
+                let name = aged.report.member();
                 let (member, (_, epoch)) = (self.state.member(name)?, self.state.primacy.held()?);
-                let there = seen.age_ms + age_ms < STALE_MS && *name != self.config.name;
-                let fits = member.info.tags.clonefrom == clonefrom && view::streams(&seen.report, epoch);
+                let there = aged.age_ms + age_ms < STALE_MS && *name != self.config.name;
+                let fits = member.info.tags.clonefrom == clonefrom && view::streams(&aged.report, epoch);
                 member.info.postgres.clone().filter(|_| there && fits)
             })
         };
@@ -283,7 +283,7 @@ impl Observation {
 
     /// The newest timeline of any member's data.
     pub(super) fn newest_timeline(&self) -> Option<Timeline> {
-        let reports = self.answer.digest.iter().map(|seen| &seen.report);
+        let reports = self.answer.digest.iter().map(|aged| &aged.report);
         let others = reports.filter(|report| *report.member() != self.config.name);
         others
             .filter_map(|report| report.postgres.as_ref()?.timeline)
@@ -315,7 +315,7 @@ impl Observation {
     pub(super) fn has_backup(&self) -> bool {
         let status = self
             .holder_report()
-            .and_then(|(seen, ..)| seen.report.monitoring.repository.as_ref());
+            .and_then(|(aged, ..)| aged.report.monitoring.repository.as_ref());
         let is_usable = status.is_some_and(|status| status.last.is_some() && status.error.is_none());
         self.has_repository()
             && !self.state.primacy.is_standby()
@@ -324,8 +324,8 @@ impl Observation {
 
     /// Beginning of the oldest WAL that the agreed primary has reported to have.
     pub(super) fn primary_oldest(&self) -> Option<(&MemberName, Lsn)> {
-        let (seen, ..) = self.holder_report()?;
-        Some((seen.report.member(), seen.report.postgres.as_ref()?.oldest?))
+        let (aged, ..) = self.holder_report()?;
+        Some((aged.report.member(), aged.report.postgres.as_ref()?.oldest?))
     }
 
     /// Whether the leader has recently said that another member may be promoted.

@@ -25,11 +25,11 @@ pub struct DesiredConfig {
     /// The slots of the standbys that may be elected: no logical replication may be ahead of them. `None` without such standbys.
     pub counted_slots: Option<String>,
     /// The cluster that a standby leader follows.
-    pub elsewhere: Option<Box<StandbyCluster>>,
+    pub standby_cluster: Option<Box<StandbyCluster>>,
     /// Whether PostgreSQL 17 and newer synchronize logical slots by themselves; `None` leaves that to the operator.
     pub slot_sync: Option<bool>,
     /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
-    pub in_vain: bool,
+    pub is_primary_gone: bool,
     /// Whether a new primary accepts no clients until a standby streams from it.
     pub is_awaited: bool,
     /// What `restore_command` may fetch.

@@ -13,13 +13,16 @@ const OUTAGE_MS: u64 = 5_000;
 
 impl Core {
     /// Notes that the cluster has a primary, and ends an offline demotion that is done or outdated.
-    pub(super) fn watch_other_clusters(&mut self, seen: &Observation) {
+    pub(super) fn watch_other_clusters(&mut self, observed: &Observation) {
         if !self.caught_up {
             return;
         }
-        let (is_standby, generation) = (seen.state.primacy.is_standby(), seen.state.handover.generation);
-        if !is_standby && seen.primary_endpoint(false).is_some() {
-            self.primary_seen_at = Some(seen.now);
+        let (is_standby, generation) = (
+            observed.state.primacy.is_standby(),
+            observed.state.handover.generation,
+        );
+        if !is_standby && observed.primary_endpoint(false).is_some() {
+            self.primary_seen_at = Some(observed.now);
         }
         let is_outdated = self.ledger.generation != generation;
         if is_outdated && !is_standby && self.ledger.demotion.is_some() {
@@ -28,15 +31,19 @@ impl Core {
             );
         }
         if is_outdated
-            || self.ledger.demotion.is_some() && is_standby && seen.settings.standby_cluster.is_some()
+            || self.ledger.demotion.is_some() && is_standby && observed.settings.standby_cluster.is_some()
         {
-            self.record(|facts| (facts.generation, facts.demotion) = (generation, None));
+            self.record(|ledger| {
+                ledger.generation = generation;
+                ledger.demotion = None;
+            });
         }
     }
 
     /// Keeps this node from being primary once its cluster must become a standby cluster.
-    pub(super) fn yield_to_other_cluster(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
-        let must_yield = self.ledger.demotion.is_some() || seen.state.successor(&seen.survey.known).is_some();
+    pub(super) fn yield_to_other_cluster(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
+        let must_yield =
+            self.ledger.demotion.is_some() || observed.state.successor(&observed.survey.known).is_some();
         match agreed {
             // A pause or failsafe mode keeps a primary running although the demotion cannot be committed.
             Duty::Serve(epoch) if must_yield => Some(Duty::Demote(*epoch)),
@@ -48,23 +55,23 @@ impl Core {
     }
 
     /// After an outage, delays a new primary until the other clusters have been polled in its epoch.
-    pub(super) fn await_poll_of_other_clusters(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+    pub(super) fn await_poll_of_other_clusters(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
         let Duty::BecomePrimary { epoch, .. } = agreed else {
             return None;
         };
         let was_down = self
             .primary_seen_at
-            .is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
-        (was_down && !seen.state.remote_clusters.is_empty() && seen.survey.epoch != *epoch)
+            .is_none_or(|at| observed.now.since(at) >= OUTAGE_MS);
+        (was_down && !observed.state.remote_clusters.is_empty() && observed.survey.epoch != *epoch)
             .then(|| Duty::Wait("checking whether a standby cluster has been promoted".to_owned()))
     }
 
     /// The part of the report that concerns other clusters.
-    pub(super) fn remote_report(&self, seen: &Observation) -> Option<Box<RemoteReport>> {
-        let primary = seen
+    pub(super) fn remote_report(&self, observed: &Observation) -> Option<Box<RemoteReport>> {
+        let primary = observed
             .probe()
             .filter(|probe| !probe.in_recovery)
-            .zip(seen.config.postgresql.as_ref());
+            .zip(observed.config.postgresql.as_ref());
         let followers = primary.into_iter().flat_map(|(probe, section)| {
             probe
                 .walsenders
@@ -73,31 +80,34 @@ impl Core {
         });
         let report = RemoteReport {
             followers: followers.collect(),
-            survey: seen.survey.clone(),
-            upstream: seen.chosen_remote().map(|server| UpstreamReport {
+            survey: observed.survey.clone(),
+            upstream: observed.chosen_remote().map(|server| UpstreamReport {
                 endpoint: server.endpoint.clone(),
                 system_id: server.system_id,
                 is_primary: server.is_primary,
                 is_reachable: server.is_reachable,
-                age_ms: seen.now.since(server.asked_at),
+                age_ms: observed.now.since(server.asked_at),
                 end: server.end,
                 rewind: server.rewind,
             }),
-            demotion: self.demotion(seen),
+            demotion: self.demotion(observed),
         };
         (report != RemoteReport::default()).then(|| Box::new(report))
     }
 
-    fn demotion(&self, seen: &Observation) -> Option<Demotion> {
-        let state = &seen.state;
-        (self.caught_up && seen.settings.standby_cluster.is_none()).then_some(())?;
+    fn demotion(&self, observed: &Observation) -> Option<Demotion> {
+        let state = &observed.state;
+        (self.caught_up && observed.settings.standby_cluster.is_none()).then_some(())?;
         let (change, reason) = match &self.ledger.demotion {
             Some(change) => (
                 change.clone(),
-                format!("an operator ran demote-cluster --offline on {}", seen.config.name),
+                format!(
+                    "an operator ran demote-cluster --offline on {}",
+                    observed.config.name
+                ),
             ),
             None => {
-                let successor = state.successor(&seen.survey.known)?;
+                let successor = state.successor(&observed.survey.known)?;
                 let address = successor.address()?;
                 let change = json!({"standby_cluster": {"host": address.host, "port": address.port}});
                 (

@@ -32,11 +32,11 @@ impl PreparedStop {
 
 impl Core {
     /// Records that a stop is prepared, and requests the pause if any member has a PgBouncer.
-    pub(super) fn on_prepared(&mut self, epoch: Epoch, seen: &Observation) {
-        let id = seen.state.revision;
-        let pause = unpaused(seen, id).next().map(|_| PauseRequest {
+    pub(super) fn on_prepared(&mut self, epoch: Epoch, observed: &Observation) {
+        let id = observed.state.revision;
+        let pause = unpaused(observed, id).next().map(|_| PauseRequest {
             id,
-            deadline: Some(seen.now.plus(PAUSE_WAIT_MS)),
+            deadline: Some(observed.now.plus(PAUSE_WAIT_MS)),
         });
         if let Some(primary) = self.role.in_epoch(epoch) {
             primary.prepared_stop = Some(PreparedStop { pause });
@@ -44,7 +44,7 @@ impl Core {
     }
 
     /// Ends the wait, and withdraws the request when the stop has begun.
-    pub(super) fn watch_pause_request(&mut self, seen: &Observation) {
+    pub(super) fn watch_pause_request(&mut self, observed: &Observation) {
         let is_serving = self.is_serving();
         let Some(stop) = self
             .role
@@ -59,10 +59,10 @@ impl Core {
         let Some(request) = &mut stop.pause else {
             return;
         };
-        let late: Vec<&str> = unpaused(seen, request.id).map(MemberName::as_str).collect();
+        let late: Vec<&str> = unpaused(observed, request.id).map(MemberName::as_str).collect();
         if late.is_empty() {
             request.deadline = None;
-        } else if request.deadline.take_if(|at| seen.now >= *at).is_some() {
+        } else if request.deadline.take_if(|at| observed.now >= *at).is_some() {
             self.actions.warn(format!(
                 "PgBouncer of {} has not paused within {PAUSE_WAIT_MS} ms; its open transactions may be terminated",
                 late.join(", ")
@@ -78,13 +78,13 @@ impl Core {
 }
 
 /// The reachable members that have a PgBouncer and have not answered this request.
-fn unpaused(seen: &Observation, id: Revision) -> impl Iterator<Item = &MemberName> {
-    let me = &seen.config.name;
-    let others = seen.answer.digest.iter();
+fn unpaused(observed: &Observation, id: Revision) -> impl Iterator<Item = &MemberName> {
+    let me = &observed.config.name;
+    let others = observed.answer.digest.iter();
     others
         .filter(move |aged| aged.age_ms < STALE_MS && aged.report.member() != me)
         .map(|aged| (aged.report.member(), aged.report.monitoring.pgbouncer))
-        .chain([(me, seen.monitoring.pgbouncer)])
+        .chain([(me, observed.monitoring.pgbouncer)])
         .filter(move |(_, status)| status.is_some_and(|status| status.answered != Some(id)))
         .map(|(name, _)| name)
 }

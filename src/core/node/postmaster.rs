@@ -22,8 +22,8 @@ pub(super) struct Postmaster {
 
 impl Postmaster {
     /// Starts afresh if another postmaster runs. Without a connection to its guard, the same one may be missing for a moment.
-    pub(super) fn identify(&mut self, seen: &Observation) {
-        let pid = seen.guard.postmaster;
+    pub(super) fn identify(&mut self, observed: &Observation) {
+        let pid = observed.guard.postmaster;
         if pid.is_some() && pid != self.pid {
             *self = Self {
                 pid,
@@ -33,13 +33,13 @@ impl Postmaster {
     }
 
     /// The newest timeline on which the running postmaster was seen.
-    pub(super) fn timeline(&self, seen: &Observation) -> Option<Timeline> {
-        seen.guard.postmaster.and(self.timeline)
+    pub(super) fn timeline(&self, observed: &Observation) -> Option<Timeline> {
+        observed.guard.postmaster.and(self.timeline)
     }
 
     /// The epoch whose primary the running postmaster has streamed from.
-    pub(super) fn streamed_in(&self, seen: &Observation) -> Option<Epoch> {
-        seen.guard.postmaster.and(self.streamed_in)
+    pub(super) fn streamed_in(&self, observed: &Observation) -> Option<Epoch> {
+        observed.guard.postmaster.and(self.streamed_in)
     }
 
     /// Makes [`Self::streamed_in`] wait for a new probe that shows a stream.
@@ -48,15 +48,15 @@ impl Postmaster {
     }
 
     /// Takes in the newest probe.
-    pub(super) fn look(&mut self, seen: &Observation, stall: &Stall, data: &mut DataDirStatus) {
-        let Some(probe) = seen.guard.postmaster.and(seen.probe()) else {
+    pub(super) fn look(&mut self, observed: &Observation, stall: &Stall, data: &mut DataDirStatus) {
+        let Some(probe) = observed.guard.postmaster.and(observed.probe()) else {
             return;
         };
         self.timeline = self.timeline.max(probe.timeline);
         if let Some(timeline) = self.timeline {
             // The beginning of the timeline proves a promotion, even if the promoted node can no longer report it.
             let known = data.fork.map(|fork| fork.timeline);
-            let read = seen.probed.fork.filter(|fork| fork.timeline == timeline);
+            let read = observed.probed.fork.filter(|fork| fork.timeline == timeline);
             if known < Some(timeline) || read.is_some() && known == Some(timeline) {
                 data.fork = read;
             }
@@ -64,14 +64,14 @@ impl Postmaster {
         if !probe.in_recovery {
             return;
         }
-        let (state, now) = (&seen.state, seen.now);
+        let (state, now) = (&observed.state, observed.now);
         // A standby that has replayed beyond a fork requests its old timeline again and again, and is shown as streaming during each
         // round trip.
         let is_past =
             |next: &Promotion| Some(next.parent) == probe.timeline && Some(next.switch) < probe.replayed;
         let is_beyond_fork = probe.timeline < state.timeline() && state.timelines.iter().any(is_past);
         let streaming = probe.is_streaming() && !is_beyond_fork;
-        let well = seen.primary_endpoint(false).is_some();
+        let well = observed.primary_endpoint(false).is_some();
         if streaming && well && state.is_confirmed() && probe.timeline == state.timeline() {
             self.streamed_in = Some(state.epoch);
         }

@@ -48,7 +48,7 @@ pub(super) struct PrimaryWatch {
     /// Whether a connection attempt has not ended yet.
     reaching: bool,
     /// When the leader last requested a report.
-    worried_at: Option<Moment>,
+    requested_at: Option<Moment>,
     /// The valid result for the present epoch.
     pub(super) reachability: Option<(Epoch, Reachability)>,
 }
@@ -63,7 +63,7 @@ impl PrimaryWatch {
             found: None,
             late_at: None,
             reaching: false,
-            worried_at: None,
+            requested_at: None,
             reachability: None,
         }
     }
@@ -94,12 +94,12 @@ impl PrimaryWatch {
     }
 
     /// Records that the leader requests a report.
-    pub(super) fn worry(&mut self, now: Moment) {
-        self.worried_at = Some(now);
+    pub(super) fn report_requested(&mut self, now: Moment) {
+        self.requested_at = Some(now);
     }
 
-    fn is_worried(&self, now: Moment) -> bool {
-        self.worried_at.is_some_and(|at| now.since(at) < HOLDS_MS)
+    fn is_report_requested(&self, now: Moment) -> bool {
+        self.requested_at.is_some_and(|at| now.since(at) < HOLDS_MS)
     }
 
     /// Applies the result of a connection attempt.
@@ -109,27 +109,28 @@ impl PrimaryWatch {
     }
 
     /// Takes in what is agreed and reported; returns the primary to connect to, if that is due.
-    pub(super) fn look(&mut self, seen: &Observation) -> Option<Primary> {
-        let now = seen.now;
-        if self.epoch_since.0 != seen.state.epoch {
-            self.epoch_since = (seen.state.epoch, now);
+    pub(super) fn look(&mut self, observed: &Observation) -> Option<Primary> {
+        let now = observed.now;
+        if self.epoch_since.0 != observed.state.epoch {
+            self.epoch_since = (observed.state.epoch, now);
             self.served_at = now;
         }
-        if seen.primary_endpoint(false).is_some() {
+        if observed.primary_endpoint(false).is_some() {
             self.served_at = now;
         }
-        if self.unconfirmed_since.is_some() || !seen.state.is_confirmed() {
-            let is_promotion = matches!(seen.state.primacy.origin(), Some((Origin::Promotion, _)));
-            self.promoting_at = (is_promotion && seen.state.sync.is_on()).then_some(now);
+        if self.unconfirmed_since.is_some() || !observed.state.is_confirmed() {
+            let is_promotion = matches!(observed.state.primacy.origin(), Some((Origin::Promotion, _)));
+            self.promoting_at = (is_promotion && observed.state.sync.is_on()).then_some(now);
         }
-        self.unconfirmed_since = if seen.state.is_confirmed() {
+        self.unconfirmed_since = if observed.state.is_confirmed() {
             None
         } else {
             Some(self.unconfirmed_since.unwrap_or(now))
         };
-        (self.reachability, self.late_at) = (None, None);
-        let (primary, epoch, age_ms) = self.fenced_early(seen)?;
-        if age_ms < LATE_MS && !self.is_worried(now) {
+        self.reachability = None;
+        self.late_at = None;
+        let (primary, epoch, age_ms) = self.fenced_early(observed)?;
+        if age_ms < LATE_MS && !self.is_report_requested(now) {
             self.late_at = Some(now.plus(LATE_MS - age_ms));
             return None;
         }
@@ -138,7 +139,7 @@ impl PrimaryWatch {
         let known = self.found.as_ref();
         let known = known.filter(|(of, _, at)| *of == primary && holds(*at));
         self.reachability = known.map(|(_, found, _)| (epoch, *found));
-        let is_due = |at: Moment| now.since(at) > HOLDS_MS / 2 || self.worried_at > Some(at);
+        let is_due = |at: Moment| now.since(at) > HOLDS_MS / 2 || self.requested_at > Some(at);
         if self.reaching || known.is_some_and(|(_, _, at)| !is_due(*at)) {
             return None;
         }
@@ -147,26 +148,26 @@ impl PrimaryWatch {
     }
 
     /// The primary, if it would be fenced before its lease expires; with its epoch and the age of its newest report in ms.
-    fn fenced_early(&self, seen: &Observation) -> Option<(Primary, Epoch, u64)> {
-        let (holder, epoch) = seen.state.primacy.held()?;
-        if !seen.state.sync.is_on() || seen.is_holder() || seen.holder.has_ended {
+    fn fenced_early(&self, observed: &Observation) -> Option<(Primary, Epoch, u64)> {
+        let (holder, epoch) = observed.state.primacy.held()?;
+        if !observed.state.sync.is_on() || observed.is_holder() || observed.holder.has_ended {
             return None;
         }
-        let info = &seen.state.member(holder)?.info;
+        let info = &observed.state.member(holder)?.info;
         let primary = Primary {
             postgres: info.postgres.clone()?,
             id: info.raft_id,
         };
-        let worried = self.is_worried(seen.now);
+        let is_requested = self.is_report_requested(observed.now);
         // The primary's reports arrive here too, unless this member has no port or the two nodes cannot reach each other. A
         // leader that requests a report may not have heard of the primary: then only its own knowledge counts.
-        let told_ms = match seen.holder_report() {
+        let relayed_ms = match observed.holder_report() {
             Some((_, age_ms, _)) => age_ms,
-            None if worried => LATE_MS,
+            None if is_requested => LATE_MS,
             None => return None,
         };
-        let heard_ms = seen.holder.silence_ms.filter(|_| !worried);
-        let age_ms = heard_ms.map_or(told_ms, |heard_ms| heard_ms.min(told_ms));
+        let direct_ms = observed.holder.silence_ms.filter(|_| !is_requested);
+        let age_ms = direct_ms.map_or(relayed_ms, |direct_ms| direct_ms.min(relayed_ms));
         Some((primary, epoch, age_ms))
     }
 }
@@ -178,9 +179,9 @@ mod tests {
     #[test]
     fn a_leaders_status_request_keeps_the_primary_watch_active_for_a_limited_time() {
         let mut watch = PrimaryWatch::new(Moment(0));
-        assert!(!watch.is_worried(Moment(1_000)));
-        watch.worry(Moment(1_000));
-        assert!(watch.is_worried(Moment(1_000 + HOLDS_MS - 1)));
-        assert!(!watch.is_worried(Moment(1_000 + HOLDS_MS)));
+        assert!(!watch.is_report_requested(Moment(1_000)));
+        watch.report_requested(Moment(1_000));
+        assert!(watch.is_report_requested(Moment(1_000 + HOLDS_MS - 1)));
+        assert!(!watch.is_report_requested(Moment(1_000 + HOLDS_MS)));
     }
 }

@@ -56,6 +56,17 @@ pub(super) struct ReadBack {
     lasting: Option<String>,
 }
 
+/// What this node expects of its server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Expected<'a> {
+    /// Whether it is a verified primary.
+    pub(super) is_primary: bool,
+    /// Whether a fencing promise is in force.
+    pub(super) has_promised: bool,
+    /// The configuration last written, unless it is being written again.
+    pub(super) config: Option<&'a DesiredConfig>,
+}
+
 /// What must be done about a difference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
@@ -72,7 +83,8 @@ pub(super) enum Finding {
 impl ReadBack {
     /// Records that PostgreSQL's settings were written just now.
     pub(super) fn written(&mut self, now: Moment) {
-        (self.written_at, self.is_unchecked) = (now, false);
+        self.written_at = now;
+        self.is_unchecked = false;
     }
 
     /// Records the takeover of a running primary. Its settings may have been changed while no daemon was running, and writing them
@@ -101,71 +113,74 @@ impl ReadBack {
     }
 
     /// Whether it may still have to be agreed that only this primary has every commit; no setting is restored before.
-    pub(super) fn awaits_record(&self, seen: &Observation) -> bool {
-        (self.alone.is_some() || self.is_unchecked) && !is_recorded(seen)
+    pub(super) fn awaits_record(&self, observed: &Observation) -> bool {
+        (self.alone.is_some() || self.is_unchecked) && !is_recorded(observed)
     }
 
     /// Takes in the agreed state, before the newest probe is compared with it.
-    pub(super) fn look(&mut self, seen: &Observation) {
-        let sync = &seen.state.sync;
+    pub(super) fn look(&mut self, observed: &Observation) {
+        let sync = &observed.state.sync;
         let quorums = (sync.serial, sync.quorums.len());
         if self.quorums.0 != quorums {
-            self.quorums = (quorums, seen.now);
+            self.quorums = (quorums, observed.now);
         }
-        let is_told = is_recorded(seen)
+        let is_settled = is_recorded(observed)
             && matches!(
                 self.alone,
                 Some(UnreplicatedCause::Names(_) | UnreplicatedCause::Impostor(_))
             );
-        if !seen.was_primary() || !sync.is_on() {
+        if !observed.was_primary() || !sync.is_on() {
             self.impostors = Impostors::default();
         }
-        if !seen.was_primary() || !sync.is_on() || is_told {
+        if !observed.was_primary() || !sync.is_on() || is_settled {
             self.alone = None;
         }
     }
 
     /// The newest probe, if it was sent after the last change of settings.
-    pub(super) fn probe(&self, seen: &Observation) -> Option<Arc<Probe>> {
+    pub(super) fn probe(&self, observed: &Observation) -> Option<Arc<Probe>> {
         let since = self.written_at.max(self.quorums.1);
-        let is_new = seen.probed.failing_since.is_none() && seen.probed.asked_at > since;
-        seen.probe().filter(|_| is_new || self.is_unchecked).cloned()
+        let is_new = observed.probed.failing_since.is_none() && observed.probed.asked_at > since;
+        observed.probe().filter(|_| is_new || self.is_unchecked).cloned()
     }
 
-    /// Compares the settings in force with the written ones. `serves`: this is a verified primary; `promised`: a promise is
-    /// in force; `told`: the configuration last written, unless it is being written again.
+    /// Compares the settings in force with the written ones.
     pub(super) fn compare(
         &mut self,
-        seen: &Observation,
+        observed: &Observation,
         probe: &Probe,
-        (serves, promised): (bool, bool),
-        told: Option<&DesiredConfig>,
+        expected: Expected<'_>,
     ) -> Vec<Finding> {
         self.is_unchecked = false;
         let mut found = Vec::new();
-        if seen.was_primary() && serves && !probe.in_recovery && seen.state.sync.is_on() {
-            let suspects =
-                self.impostors
-                    .examine(&probe.walsenders, &seen.state, &seen.answer, seen.probed.at);
+        if observed.was_primary() && expected.is_primary && !probe.in_recovery && observed.state.sync.is_on()
+        {
+            let suspects = self.impostors.examine(
+                &probe.walsenders,
+                &observed.state,
+                &observed.answer,
+                observed.probed.at,
+            );
             found.extend(
                 suspects
                     .iter()
                     .map(|name| Finding::NeedsOperator(impostors::warning(name))),
             );
-            found.extend(self.look_for_lone_commits(seen, &probe.in_force));
+            found.extend(self.look_for_lone_commits(observed, &probe.in_force));
         }
-        if promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
+        if expected.has_promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
             found.push(Finding::PromiseVoid);
         }
-        let differences = told
+        let differences = expected
+            .config
             .filter(|_| found.is_empty())
-            .map(|told| differences(seen, probe, told))
+            .map(|written| differences(observed, probe, written))
             .unwrap_or_default();
-        if !differences.is_empty() && seen.now >= self.again_at {
-            self.again_at = seen.now.plus(AGAIN_MS);
+        if !differences.is_empty() && observed.now >= self.again_at {
+            self.again_at = observed.now.plus(AGAIN_MS);
             found.push(Finding::Changed(differences.join(" and ")));
         }
-        let lasting = unsafe_writes(seen, &probe.in_force);
+        let lasting = unsafe_writes(observed, &probe.in_force);
         if self.lasting != lasting {
             found.extend(lasting.clone().map(Finding::NeedsOperator));
             self.lasting = lasting;
@@ -173,14 +188,15 @@ impl ReadBack {
         found
     }
 
-    fn look_for_lone_commits(&mut self, seen: &Observation, found: &InForce) -> Option<Finding> {
-        let recorded = is_recorded(seen);
-        let why = if !recorded && !sync::is_agreed(&found.names, &seen.state.sync, &seen.config.name) {
+    fn look_for_lone_commits(&mut self, observed: &Observation, found: &InForce) -> Option<Finding> {
+        let recorded = is_recorded(observed);
+        let why = if !recorded && !sync::is_agreed(&found.names, &observed.state.sync, &observed.config.name)
+        {
             Some(UnreplicatedCause::Names(found.names.clone()))
-        } else if is_weak(seen, &found.commits) {
+        } else if is_weak(observed, &found.commits) {
             Some(UnreplicatedCause::Commits(found.commits.clone()))
         } else {
-            let quorums = &seen.state.sync.quorums;
+            let quorums = &observed.state.sync.quorums;
             let counts = |name: &MemberName| quorums.iter().any(|quorum| quorum.members.contains_key(name));
             let suspect = self.impostors().into_iter().find(counts);
             suspect.filter(|_| !recorded).map(UnreplicatedCause::Impostor)
@@ -196,27 +212,28 @@ impl ReadBack {
 }
 
 /// Whether it is agreed that only this primary has every commit.
-fn is_recorded(seen: &Observation) -> bool {
-    let State { sync, .. } = &*seen.state;
-    let is_only = |quorum: &crate::cluster::Quorum| quorum.count == 0 && quorum.primary == seen.config.name;
+fn is_recorded(observed: &Observation) -> bool {
+    let State { sync, .. } = &*observed.state;
+    let is_only =
+        |quorum: &crate::cluster::Quorum| quorum.count == 0 && quorum.primary == observed.config.name;
     !sync.is_on() || sync.quorums.iter().any(is_only)
 }
 
 /// Whether sessions do not wait although this cluster's configuration does not say so.
-fn is_weak(seen: &Observation, commits: &str) -> bool {
-    let asked = seen.effective.parameters.get("synchronous_commit");
+fn is_weak(observed: &Observation, commits: &str) -> bool {
+    let asked = observed.effective.parameters.get("synchronous_commit");
     !waits_for_standbys(commits) && asked.is_none_or(|asked| waits_for_standbys(asked))
 }
 
 /// Names of the settings that differ from the written ones. During a pause a standby is left to its operators.
-fn differences(seen: &Observation, probe: &Probe, told: &DesiredConfig) -> Vec<&'static str> {
-    let (found, paused) = (&probe.in_force, seen.state.pause.is_on());
-    let names = told.names.as_ref().is_some_and(|names| *names != found.names);
-    let commits = told.names.is_some() && is_weak(seen, &found.commits);
-    let streams = probe.in_recovery && !paused && found.conninfo != seen.server.conninfo;
-    let published = found.cluster.as_deref().zip(told.cluster.as_ref());
-    let misleads =
-        published.is_some_and(|(found, told)| serde_json::to_string(told).is_ok_and(|told| told != found));
+fn differences(observed: &Observation, probe: &Probe, written: &DesiredConfig) -> Vec<&'static str> {
+    let (found, paused) = (&probe.in_force, observed.state.pause.is_on());
+    let names = written.names.as_ref().is_some_and(|names| *names != found.names);
+    let commits = written.names.is_some() && is_weak(observed, &found.commits);
+    let streams = probe.in_recovery && !paused && found.conninfo != observed.server.conninfo;
+    let published = found.cluster.as_deref().zip(written.cluster.as_ref());
+    let misleads = published
+        .is_some_and(|(found, written)| serde_json::to_string(written).is_ok_and(|written| written != found));
     let all = [
         (names, "synchronous_standby_names"),
         (commits, "synchronous_commit"),
@@ -229,9 +246,10 @@ fn differences(seen: &Observation, probe: &Probe, told: &DesiredConfig) -> Vec<&
 }
 
 /// What makes a power failure damage this copy of the data.
-fn unsafe_writes(seen: &Observation, found: &InForce) -> Option<String> {
+fn unsafe_writes(observed: &Observation, found: &InForce) -> Option<String> {
     let asked = |name: &str| {
-        seen.effective
+        observed
+            .effective
             .parameters
             .get(name)
             .is_none_or(|asked| asked == "on")

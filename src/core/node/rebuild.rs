@@ -18,50 +18,54 @@ const RESTORE_COMMAND: &str = "restore_command";
 
 impl Core {
     /// The system identifier that a new copy must have.
-    pub(super) fn expected_system_id(&self, seen: &Observation) -> Option<u64> {
-        self.reinit.upstream_id.or(seen.state.system_id)
+    pub(super) fn expected_system_id(&self, observed: &Observation) -> Option<u64> {
+        self.reinit.upstream_id.or(observed.state.system_id)
     }
 
     /// Ends a rebuild when the cluster has agreed on the new copy, or this node no longer leads.
-    pub(super) fn watch_rebuild(&mut self, seen: &Observation) {
+    pub(super) fn watch_rebuild(&mut self, observed: &Observation) {
         // While the log is replayed, the state may show an earlier system identifier.
         if !self.caught_up {
             return;
         }
-        let is_ours = self.data.system_id().is_some() && self.data.system_id() == seen.state.system_id;
+        let is_ours = self.data.system_id().is_some() && self.data.system_id() == observed.state.system_id;
         if is_ours {
             self.reinit.upstream_id = None;
-            self.record(|facts| facts.upstream_id = None);
+            self.record(|ledger| ledger.upstream_id = None);
         }
-        let timeline = seen.probe().and_then(|probe| probe.timeline);
-        let is_agreed = is_ours && timeline.is_some() && timeline == seen.state.timeline();
+        let timeline = observed.probe().and_then(|probe| probe.timeline);
+        let is_agreed = is_ours && timeline.is_some() && timeline == observed.state.timeline();
         let is_rebuilt = is_agreed
-            && seen
+            && observed
                 .remote()
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
-        if !seen.is_standby_leader() || is_rebuilt {
-            (self.reinit.rebuilds, self.reinit.upstream_id) = (false, None);
+        if !observed.is_standby_leader() || is_rebuilt {
+            self.reinit.rebuilds = false;
+            self.reinit.upstream_id = None;
             self.reinit.keeps_old &= self.reinit.is_pending;
-            self.record(|facts| (facts.rebuilds, facts.keeps_old) = (false, false));
+            self.record(|ledger| {
+                ledger.rebuilds = false;
+                ledger.keeps_old = false;
+            });
         }
     }
 
     /// The warning of a standby leader that can never follow the other cluster's primary.
-    pub(super) fn divergence_warning(&self, seen: &Observation) -> Option<String> {
-        let (remote, expected) = (seen.chosen_remote()?, self.expected_system_id(seen));
+    pub(super) fn divergence_warning(&self, observed: &Observation) -> Option<String> {
+        let (remote, expected) = (observed.chosen_remote()?, self.expected_system_id(observed));
         if let Some(expected) = expected.filter(|expected| *expected != remote.system_id) {
             return Some(format!(
                 "this standby cluster receives no WAL: upstream server {} (PostgreSQL {}) has system identifier {}, expected \
                  {expected}. Hint: after an upgrade or rollback of the upstream cluster, `matriarch reinit {} {}` rebuilds all \
                  members from it; otherwise correct standby_cluster.host",
-                remote.endpoint, remote.major, remote.system_id, seen.config.scope, seen.config.name
+                remote.endpoint, remote.major, remote.system_id, observed.config.scope, observed.config.name
             ));
         }
         let (why, is_unacknowledged) = self
-            .upstream_divergence(seen)
+            .upstream_divergence(observed)
             .filter(|_| !self.reinit.is_pending)?;
         if is_unacknowledged {
-            let when = if seen.state.pause.is_on() {
+            let when = if observed.state.pause.is_on() {
                 "after `matriarch resume`"
             } else {
                 "automatically"
@@ -71,26 +75,26 @@ impl Core {
                  acknowledged, so the cluster is rewound {when}"
             ));
         }
-        let whose = match seen.state.handover.role {
+        let whose = match observed.state.handover.role {
             ClusterRole::Standby => "the upstream cluster acknowledged and lost",
             _ => "this cluster acknowledged before its demotion",
         };
         Some(format!(
             "this standby cluster has diverged and receives no WAL: {why}. It may have the only copy of commits that {whose}. Hint: \
              save the rows that you need; then `matriarch reinit {} {}` rebuilds it from the upstream cluster",
-            seen.config.scope, seen.config.name
+            observed.config.scope, observed.config.name
         ))
     }
 
     /// Why this standby leader cannot follow the upstream primary, and whether its own WAL may be discarded without consent.
-    pub(super) fn upstream_divergence(&self, seen: &Observation) -> Option<(String, bool)> {
-        let (section, remote) = seen.followed_cluster().zip(seen.remote())?;
+    pub(super) fn upstream_divergence(&self, observed: &Observation) -> Option<(String, bool)> {
+        let (section, remote) = observed.followed_cluster().zip(observed.remote())?;
         (self.data.system_id() == Some(remote.system_id)).then_some(())?;
-        let end = match self.process(seen) {
-            Process::Down => self.wal_end(seen)?,
+        let end = match self.process(observed) {
+            Process::Down => self.wal_end(observed)?,
             _ => {
-                let probe = seen.probe()?;
-                let timeline = probe.timeline.max(self.postmaster.timeline(seen))?;
+                let probe = observed.probe()?;
+                let timeline = probe.timeline.max(self.postmaster.timeline(observed))?;
                 WalEnd {
                     timeline,
                     lsn: probe.replayed?,
@@ -100,15 +104,15 @@ impl Core {
         // A rewind would bring a delayed standby up to date.
         let is_delayed = [
             &section.recovery,
-            &seen.effective.recovery,
-            &seen.effective.parameters,
+            &observed.effective.recovery,
+            &observed.effective.parameters,
         ]
         .into_iter()
         .any(|settings| settings.contains_key("recovery_min_apply_delay"));
         let why = remote.divergence(end)?;
-        let is_permitted = seen.effective.remove_on_diverged_timelines != Some(false)
-            || seen.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;
-        let is_copy = seen.state.handover.role == ClusterRole::Standby && !is_delayed && is_permitted;
+        let is_permitted = observed.effective.remove_on_diverged_timelines != Some(false)
+            || observed.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;
+        let is_copy = observed.state.handover.role == ClusterRole::Standby && !is_delayed && is_permitted;
         Some((
             why,
             is_copy && remote.never_acknowledged(end.timeline, self.data.fork),
@@ -117,33 +121,33 @@ impl Core {
 
     /// Replaces a standby leader's duty to follow by a rewind, where that needs no consent. As in any rebuild it keeps the lead, and the
     /// other members keep their data until it follows again.
-    pub(super) fn rewind_to_upstream(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
+    pub(super) fn rewind_to_upstream(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
         let Duty::Follow(me) = agreed else {
             return None;
         };
-        if !seen.is_standby_leader() {
+        if !observed.is_standby_leader() {
             return None;
         }
-        if let Some(Operation::Rewind { why, .. }) = self.under_way.main() {
+        if let Some(Operation::Rewind { why, .. }) = self.operations.main() {
             return Some(Duty::Rewind(me.clone(), why.clone()));
         }
-        let is_ready = seen
+        let is_ready = observed
             .remote()
             .is_some_and(|remote| remote.is_reachable && remote.rewind != RewindSource::NotYet);
-        let (why, is_unacknowledged) = self.upstream_divergence(seen)?;
-        (is_unacknowledged && is_ready && !self.leaves_alone(seen)).then(|| {
+        let (why, is_unacknowledged) = self.upstream_divergence(observed)?;
+        (is_unacknowledged && is_ready && !self.leaves_alone(observed)).then(|| {
             let why = format!("{why}; the upstream cluster never acknowledged that WAL");
             Duty::Rewind(me.clone(), why)
         })
     }
 
     /// Begins a rebuild when a standby leader's duty is to rewind, and withdraws it if that duty ends before the data was changed.
-    pub(super) fn watch_upstream_rewind(&mut self, seen: &Observation) {
-        if !seen.is_standby_leader() {
+    pub(super) fn watch_upstream_rewind(&mut self, observed: &Observation) {
+        if !observed.is_standby_leader() {
             return;
         }
-        let is_rewinding = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
-        let is_running = self.under_way.is_idle() && matches!(self.process(seen), Process::Up(Some(_)));
+        let is_rewinding = matches!(self.operations.main(), Some(Operation::Rewind { .. }));
+        let is_running = self.operations.is_idle() && matches!(self.process(observed), Process::Up(Some(_)));
         match self.duty {
             Duty::Rewind(..) if !is_rewinding => self.reinit.rebuilds = true,
             Duty::Follow(_) if is_running => self.reinit.rebuilds &= self.ledger.rebuilds,
@@ -152,11 +156,11 @@ impl Core {
     }
 
     /// How far the rebuild of a standby cluster has come, on its leader.
-    pub(super) fn rebuild_phase(&self, seen: &Observation) -> Option<Rebuild> {
-        let local = seen.probe().and_then(|probe| probe.timeline);
-        let remote = seen.remote().filter(|remote| remote.is_primary);
+    pub(super) fn rebuild_phase(&self, observed: &Observation) -> Option<Rebuild> {
+        let local = observed.probe().and_then(|probe| probe.timeline);
+        let remote = observed.remote().filter(|remote| remote.is_primary);
         // A cluster that follows through the archive alone has no server to compare with.
-        let is_current = seen.follows_archive() || remote.map(|remote| remote.end.timeline) == local;
+        let is_current = observed.follows_archive() || remote.map(|remote| remote.end.timeline) == local;
         let follows = !self.reinit.is_pending && local.is_some() && is_current;
         let phase = if follows {
             Rebuild::Following
@@ -169,34 +173,34 @@ impl Core {
 
 /// In a standby cluster: the upstream primary, and whether this node can be rewound from it. The other members use it too, because
 /// pg_rewind needs a primary, but only while it is on the agreed timeline.
-pub(super) fn rewind_source(seen: &Observation) -> Option<(crate::cluster::Endpoint, RewindSource)> {
-    if seen.is_standby_leader() {
-        return seen
+pub(super) fn rewind_source(observed: &Observation) -> Option<(crate::cluster::Endpoint, RewindSource)> {
+    if observed.is_standby_leader() {
+        return observed
             .remote()
             .map(|server| (server.endpoint.clone(), server.rewind));
     }
-    let upstream = seen.holder_report()?.0.report.upstream()?;
+    let upstream = observed.holder_report()?.0.report.upstream()?;
     let is_current = upstream.is_reachable
-        && Some(upstream.system_id) == seen.state.system_id
-        && Some(upstream.end.timeline) == seen.state.timeline();
+        && Some(upstream.system_id) == observed.state.system_id
+        && Some(upstream.end.timeline) == observed.state.timeline();
     is_current.then(|| (upstream.endpoint.clone(), upstream.rewind))
 }
 
 /// Why this standby leader must not be reinitialized now; `None` on every other member.
-pub(super) fn why_no_rebuild(seen: &Observation) -> Option<String> {
-    let elsewhere = seen.followed_cluster()?;
-    if seen.is_upstream_unreachable() {
+pub(super) fn why_no_rebuild(observed: &Observation) -> Option<String> {
+    let followed = observed.followed_cluster()?;
+    if observed.is_upstream_unreachable() {
         return Some(
             "no server of the upstream cluster is reachable. Hint: check standby_cluster.host, and the PostgreSQL log of the \
              standby leader"
                 .to_owned(),
         );
     }
-    let major = seen.foreign_upstream()?.major;
+    let major = observed.foreign_upstream()?.major;
     let settings = [
-        &elsewhere.recovery,
-        &seen.effective.recovery,
-        &seen.effective.parameters,
+        &followed.recovery,
+        &observed.effective.recovery,
+        &observed.effective.parameters,
     ];
     let mut commands = settings
         .into_iter()
@@ -208,9 +212,10 @@ pub(super) fn why_no_rebuild(seen: &Observation) -> Option<String> {
              Hint: remove it for the rebuild; afterwards set it to the new WAL archive"
         ));
     }
-    let members = seen.state.members.iter();
-    let mut with_data = members.filter(|(name, member)| !member.is_witness() && !seen.state.is_removed(name));
-    with_data.find_map(|(name, _)| match has_binaries(seen, name, major) {
+    let members = observed.state.members.iter();
+    let mut with_data =
+        members.filter(|(name, member)| !member.is_witness() && !observed.state.is_removed(name));
+    with_data.find_map(|(name, _)| match has_binaries(observed, name, major) {
         Some(true) => None,
         Some(false) => Some(format!(
             "the upstream cluster runs PostgreSQL {major}, whose binaries are missing on {name}. Hint: install PostgreSQL {major} on \
@@ -223,13 +228,13 @@ pub(super) fn why_no_rebuild(seen: &Observation) -> Option<String> {
 }
 
 /// Whether a member has the binaries of this major version; `None` without a recent measurement.
-fn has_binaries(seen: &Observation, name: &MemberName, major: u32) -> Option<bool> {
-    let aged = seen
+fn has_binaries(observed: &Observation, name: &MemberName, major: u32) -> Option<bool> {
+    let aged = observed
         .answer
         .digest
         .iter()
         .find(|aged| aged.report.member() == name)?;
-    (aged.age_ms + seen.now.since(seen.answer.at) < STALE_MS).then_some(())?;
+    (aged.age_ms + observed.now.since(observed.answer.at) < STALE_MS).then_some(())?;
     let measurements = aged.report.monitoring.measurements.as_ref()?;
     Some(measurements.installed_majors.as_ref()?.contains(&major))
 }

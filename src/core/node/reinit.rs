@@ -5,7 +5,7 @@
 
 use super::Core;
 use super::data::DataDirStatus;
-use super::ledger::Facts;
+use super::ledger::LedgerRecord;
 use super::observation::Observation;
 use super::operation::{Operation, Slot};
 use super::rebuild::why_no_rebuild;
@@ -29,7 +29,7 @@ pub(super) struct ReinitRequest {
 
 impl ReinitRequest {
     /// The rebuild that is in the ledger. Without one, a system identifier there only marks the data as a copy that is not agreed.
-    pub(super) fn recorded(ledger: &Facts) -> Self {
+    pub(super) fn recorded(ledger: &LedgerRecord) -> Self {
         Self {
             rebuilds: ledger.rebuilds,
             keeps_old: ledger.keeps_old,
@@ -39,7 +39,7 @@ impl ReinitRequest {
     }
 
     /// Puts the rebuild into the ledger.
-    pub(super) fn record(self, ledger: &mut Facts) {
+    pub(super) fn record(self, ledger: &mut LedgerRecord) {
         ledger.rebuilds = self.rebuilds;
         ledger.keeps_old = self.keeps_old;
         ledger.upstream_id = self.upstream_id;
@@ -52,15 +52,15 @@ impl Core {
         &mut self,
         force: bool,
         from_leader: bool,
-        seen: &Observation,
+        observed: &Observation,
     ) -> RequestResult {
-        let why = if let Some(why) = why_no_rebuild(seen) {
+        let why = if let Some(why) = why_no_rebuild(observed) {
             Some(why)
-        } else if !has_source(seen) {
+        } else if !has_source(observed) {
             Some("Cluster has no leader, can not reinitialize".to_owned())
-        } else if seen.is_holder() && !seen.is_standby_leader() {
+        } else if observed.is_holder() && !observed.is_standby_leader() {
             Some("I am the leader, can not reinitialize".to_owned())
-        } else if !seen.has_postgres() {
+        } else if !observed.has_postgres() {
             Some("a witness holds no data".to_owned())
         } else if let Some(foreign) = self.data.foreign.clone() {
             Some(foreign)
@@ -72,19 +72,20 @@ impl Core {
             return RequestResult::text(ResultCode::Unavailable, why);
         }
         self.actions.info("reinitialization requested by an operator");
-        if self.under_way.main().is_some_and(Operation::may_abort) {
+        if self.operations.main().is_some_and(Operation::may_abort) {
             self.abort(Slot::Main);
         }
         self.end_restart(Some("reinitialization was requested".to_owned()));
         self.retries.forget_clones();
-        let has_own_wal = seen.is_standby_leader() && seen.state.handover.role == ClusterRole::Demoted;
-        let needs_consent = matches!(self.upstream_divergence(seen), Some((_, false)));
+        let has_own_wal =
+            observed.is_standby_leader() && observed.state.handover.role == ClusterRole::Demoted;
+        let needs_consent = matches!(self.upstream_divergence(observed), Some((_, false)));
         self.reinit = ReinitRequest {
             is_pending: true,
             from_leader,
-            rebuilds: seen.is_standby_leader(),
+            rebuilds: observed.is_standby_leader(),
             keeps_old: self.reinit.keeps_old || has_own_wal || needs_consent,
-            upstream_id: seen.foreign_upstream().map(|server| server.system_id),
+            upstream_id: observed.foreign_upstream().map(|server| server.system_id),
         };
         self.mark_for_reinit();
         RequestResult::text(ResultCode::Done, "reinitialize started")
@@ -99,28 +100,30 @@ impl Core {
 
     /// Keeps data that was given up for a new copy, but is whole yet, if there is no primary any more to copy from: it may be the
     /// best that is left.
-    pub(super) fn cancel_sourceless_reinit(&mut self, seen: &Observation) {
-        let is_whole = self.ledger.doing.is_none() && self.under_way.is_idle();
-        if self.reinit.is_pending && is_whole && !has_source(seen) {
+    pub(super) fn cancel_sourceless_reinit(&mut self, observed: &Observation) {
+        let is_whole = self.ledger.doing.is_none() && self.operations.is_idle();
+        if self.reinit.is_pending && is_whole && !has_source(observed) {
             self.reinit = ReinitRequest {
                 from_leader: self.reinit.from_leader,
                 keeps_old: self.reinit.keeps_old,
                 ..ReinitRequest::recorded(&self.ledger)
             };
             self.data = DataDirStatus::default();
-            self.actions
-            .warn("reinitialization canceled: no primary is reachable, and this data may be needed. Hint: repeat it when one is running");
+            self.actions.warn(
+                "reinitialization canceled: no primary is reachable, and this data may be needed. Hint: \
+                 repeat it when one is running",
+            );
         }
     }
 }
 
 /// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.
-fn has_source(seen: &Observation) -> bool {
-    if seen.is_holder() {
-        return !seen.is_upstream_unreachable();
+fn has_source(observed: &Observation) -> bool {
+    if observed.is_holder() {
+        return !observed.is_upstream_unreachable();
     }
-    seen.holder_report().is_some_and(|(holder, age_ms, held)| {
+    observed.holder_report().is_some_and(|(holder, age_ms, held)| {
         let has_ended = matches!(holder.report.epoch_claim, EpochClaim::Ended { epoch, .. } if epoch == held);
-        age_ms < seen.state.ttl_ms && !has_ended
+        age_ms < observed.state.ttl_ms && !has_ended
     })
 }

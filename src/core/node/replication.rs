@@ -4,7 +4,7 @@ use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
 use crate::decide::sync;
-use crate::node::ledger::Facts;
+use crate::node::ledger::LedgerRecord;
 use crate::postgres::{Proof, Upstream, slot_name};
 use std::collections::BTreeSet;
 
@@ -60,22 +60,23 @@ impl Replication {
         self.configured = Some(wanted);
     }
 
-    /// The proof that this primary owes, unless it has succeeded.
-    pub(super) fn owed_proof(
+    /// The proof that is due from this primary, unless it has succeeded.
+    pub(super) fn pending_proof(
         &self,
-        seen: &Observation,
+        observed: &Observation,
         epoch: Epoch,
         has_barrier: bool,
     ) -> Option<Operation> {
-        let synced = owed(&seen.state, epoch);
-        let own = |quorum: &&Quorum| quorum.primary == seen.config.name && !quorum.is_blocked();
-        let quorum = seen.state.sync.current().filter(own)?;
-        let is_barrier_only = self.nameless && quorum.count > 0 && !has_barrier && self.may_admit_early(seen);
+        let synced = due_sync_proof(&observed.state, epoch);
+        let own = |quorum: &&Quorum| quorum.primary == observed.config.name && !quorum.is_blocked();
+        let quorum = observed.state.sync.current().filter(own)?;
+        let is_barrier_only =
+            self.nameless && quorum.count > 0 && !has_barrier && self.may_admit_early(observed);
         let proof = Proof {
-            names: sync::written(quorum, &seen.settings),
+            names: sync::written(quorum, &observed.settings),
             members: quorum.members.keys().map(|name| name.0.clone()).collect(),
             count: quorum.count,
-            dropped: dropped(&seen.state.sync.quorums, quorum),
+            dropped: dropped(&observed.state.sync.quorums, quorum),
             first: self.nameless && !is_barrier_only,
         };
         (self.synced != Some(synced)).then_some(Operation::Prove {
@@ -86,13 +87,19 @@ impl Replication {
     }
 
     /// Whether clients need not wait for the checkpoint of a proof, which can take minutes (design.md, section 5).
-    fn may_admit_early(&self, seen: &Observation) -> bool {
-        let quorums = &seen.state.sync.quorums;
-        quorums.iter().all(|quorum| quorum.primary == seen.config.name)
-            && match quorums.iter().any(|quorum| quorum.count == 0) {
-                true => !seen.settings.synchronous_mode_strict,
-                false => !self.has_begun_epoch,
-            }
+    fn may_admit_early(&self, observed: &Observation) -> bool {
+        let quorums = &observed.state.sync.quorums;
+        if quorums
+            .iter()
+            .any(|quorum| quorum.primary != observed.config.name)
+        {
+            return false;
+        }
+        if quorums.iter().any(|quorum| quorum.count == 0) {
+            !observed.settings.synchronous_mode_strict
+        } else {
+            !self.has_begun_epoch
+        }
     }
 
     /// Applies a complete proof. `idle`: no operation changes the names now.
@@ -105,8 +112,8 @@ impl Replication {
     }
 }
 
-/// The proof that the primary of this epoch owes.
-pub(super) fn owed(state: &State, epoch: Epoch) -> SyncProof {
+/// The change of the synchronous set that the primary of this epoch must prove.
+pub(super) fn due_sync_proof(state: &State, epoch: Epoch) -> SyncProof {
     SyncProof {
         epoch,
         serial: state.sync.serial,
@@ -115,59 +122,62 @@ pub(super) fn owed(state: &State, epoch: Epoch) -> SyncProof {
 
 /// The configuration that PostgreSQL should have while it streams from `endpoint`, or from no server. `alone`: there has been no primary for a while.
 pub(super) fn wanted(
-    seen: &Observation,
+    observed: &Observation,
     endpoint: Option<&Endpoint>,
-    ledger: &Facts,
+    ledger: &LedgerRecord,
     alone: bool,
 ) -> DesiredConfig {
-    let me = &seen.config.name;
-    let elsewhere = seen.followed_cluster();
-    let upstream_role = seen
+    let me = &observed.config.name;
+    let followed = observed.followed_cluster();
+    let upstream_role = observed
         .remote()
         .and_then(|server| Some(server.cluster.as_ref()?.role));
-    let slot = || match elsewhere {
+    let slot = || match followed {
         // A demoted cluster has dropped its permanent slots, and its last WAL may still have to be fetched.
         Some(_) if upstream_role == Some(crate::cluster::ClusterRole::Demoted) => None,
-        Some(elsewhere) => elsewhere.slot.clone(),
+        Some(followed) => followed.slot.clone(),
         None => Some(slot_name(me.as_str())),
     };
     let upstream = endpoint.map(|endpoint| Upstream {
         host: endpoint.host.clone(),
         port: endpoint.port,
-        slot: seen.settings.postgresql.use_slots.then(slot).flatten(),
-        alias: alias(seen, ledger.incarnation),
+        slot: observed.settings.postgresql.use_slots.then(slot).flatten(),
+        alias: alias(observed, ledger.incarnation),
     });
     DesiredConfig {
-        settings: seen.settings.clone(),
-        members: seen
+        settings: observed.settings.clone(),
+        members: observed
             .state
             .members
             .values()
             .map(|member| (&member.info).into())
             .collect(),
         upstream,
-        names: names(seen),
-        counted_slots: counted_slots(seen),
-        elsewhere: elsewhere.cloned().map(Box::new),
-        slot_sync: super::slots::synchronization(seen),
-        in_vain: !seen.is_holder() && alone,
+        names: names(observed),
+        counted_slots: counted_slots(observed),
+        standby_cluster: followed.cloned().map(Box::new),
+        slot_sync: super::slots::synchronization(observed),
+        is_primary_gone: !observed.is_holder() && alone,
         is_awaited: false,
         restore: crate::postgres::RestoreGate::Closed,
         closes: false,
-        cluster: Some(Box::new(seen.state.cluster_info(&seen.config.scope))),
+        cluster: Some(Box::new(observed.state.cluster_info(&observed.config.scope))),
     }
 }
 
 /// The name of a copy that could be taken for the former copy on this node. Any other copy keeps the member's name whether or not it is in
 /// the synchronous set, because a new name means a new connection, and PostgreSQL then sends the whole WAL segment again.
-fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
-    let me = &seen.config.name;
-    if let Some(section) = seen.followed_cluster().and(seen.config.postgresql.as_ref()) {
+fn alias(observed: &Observation, copy: Option<Incarnation>) -> Option<String> {
+    let me = &observed.config.name;
+    if let Some(section) = observed
+        .followed_cluster()
+        .and(observed.config.postgresql.as_ref())
+    {
         return Some(crate::decide::remote::leader_alias(me, &section.connect));
     }
-    let sync = &seen.state.sync;
+    let sync = &observed.state.sync;
     let is_registered = copy.is_some()
-        && seen
+        && observed
             .state
             .member(me)
             .is_some_and(|member| member.info.incarnation == copy);
@@ -177,28 +187,28 @@ fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
 
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is
 /// promoted by accident it acknowledges nothing, and if it is promoted properly its backends already wait.
-fn names(seen: &Observation) -> Option<String> {
-    let configured = match &seen.settings.standby_cluster {
+fn names(observed: &Observation) -> Option<String> {
+    let configured = match &observed.settings.standby_cluster {
         Some(standby) => standby.synchronous,
-        None => seen.settings.synchronous_mode != SyncMode::Off,
+        None => observed.settings.synchronous_mode != SyncMode::Off,
     };
     // The members of a standby cluster prepare for its promotion in the same way.
-    if !(seen.state.sync.is_on() || configured && seen.state.primacy.is_standby()) {
+    if !(observed.state.sync.is_on() || configured && observed.state.primacy.is_standby()) {
         return None;
     }
-    let is_own = |quorum: &&Quorum| seen.is_holder() && quorum.primary == seen.config.name;
-    Some(match seen.state.sync.current().filter(is_own) {
-        Some(quorum) => sync::written(quorum, &seen.settings),
+    let is_own = |quorum: &&Quorum| observed.is_holder() && quorum.primary == observed.config.name;
+    Some(match observed.state.sync.current().filter(is_own) {
+        Some(quorum) => sync::written(quorum, &observed.settings),
         None => sync::BLOCKING_NAMES.to_owned(),
     })
 }
 
 /// `synchronized_standby_slots` of a primary.
-fn counted_slots(seen: &Observation) -> Option<String> {
-    seen.is_holder().then_some(())?;
-    let members = seen.state.sync.ahead_of_consumers(&seen.config.name);
+fn counted_slots(observed: &Observation) -> Option<String> {
+    observed.is_holder().then_some(())?;
+    let members = observed.state.sync.ahead_of_consumers(&observed.config.name);
     let slots: Vec<String> = members.iter().map(|name| slot_name(name.as_str())).collect();
-    (seen.settings.postgresql.use_slots && !slots.is_empty()).then(|| slots.join(","))
+    (observed.settings.postgresql.use_slots && !slots.is_empty()).then(|| slots.join(","))
 }
 
 /// Standbys whose streams must end before the proof: they counted before and no longer do, or fewer of them were enough.

@@ -12,7 +12,7 @@ use crate::cluster::{
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::lines::{self, IdleRole};
-use crate::node::ledger::Facts;
+use crate::node::ledger::LedgerRecord;
 
 /// Failed attempts to read the end of the WAL after which the epoch ends without it.
 const UNREADABLE_AFTER: u32 = 3;
@@ -21,7 +21,7 @@ const UNREADABLE_AFTER: u32 = 3;
 const READS_ON_MS: u64 = 300;
 
 /// This node's entry in the list of members.
-pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
+pub fn info(config: &Config, raft_id: u64, ledger: &LedgerRecord) -> MemberInfo {
     let scheme = if config.restapi.tls.is_some() {
         "https"
     } else {
@@ -44,30 +44,32 @@ pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
 }
 
 /// Why this standby could not make its commits wait for a quorum after a promotion.
-fn cannot_load_quorum(seen: &Observation) -> Option<String> {
-    seen.probe()
-        .filter(|probe| probe.in_recovery && seen.state.sync.is_on())?;
-    let server = seen.monitoring.measurements.as_ref()?.server.as_ref()?;
+fn cannot_load_quorum(observed: &Observation) -> Option<String> {
+    observed
+        .probe()
+        .filter(|probe| probe.in_recovery && observed.state.sync.is_on())?;
+    let server = observed.monitoring.measurements.as_ref()?.server.as_ref()?;
     server.configuration_error.clone()
 }
 
 /// Reports upstream hosts that the node file does not permit. That is critical if it leaves a standby leader without any.
-fn unlisted_upstream(seen: &Observation) -> Option<(Code, String)> {
-    let text = seen.config.unlisted_upstream(&seen.settings)?;
-    match seen.is_standby_leader() && seen.upstream_endpoint().is_none() {
-        true => Some((Code::UpstreamNotFollowed, text)),
-        false => Some((Code::SettingRejected, text)),
+fn unlisted_upstream(observed: &Observation) -> Option<(Code, String)> {
+    let text = observed.config.unlisted_upstream(&observed.settings)?;
+    if observed.is_standby_leader() && observed.upstream_endpoint().is_none() {
+        Some((Code::UpstreamNotFollowed, text))
+    } else {
+        Some((Code::SettingRejected, text))
     }
 }
 
 impl Core {
     /// This node's report.
-    pub(super) fn report(&self, seen: &Observation) -> Report {
-        let config = &seen.config;
+    pub(super) fn report(&self, observed: &Observation) -> Report {
+        let config = &observed.config;
         let unpromotable = self
-            .why_unpromotable(seen)
-            .or_else(|| self.why_without_data(seen));
-        let offer = self.offer(seen);
+            .why_unpromotable(observed)
+            .or_else(|| self.why_without_data(observed));
+        let offer = self.offer(observed);
         let impostors = self.read_back.impostors();
         let own = (self
             .slots
@@ -76,18 +78,18 @@ impl Core {
             .cloned()
             .map(|text| (Code::SlotUnusable, text)))
         .chain(
-            self.divergence_warning(seen)
+            self.divergence_warning(observed)
                 .map(|text| (Code::UpstreamNotFollowed, text)),
         )
-        .chain(unlisted_upstream(seen))
-        .chain(self.damage_warning(seen).map(|text| (Code::WalDamaged, text)))
-        .chain(locked_out(seen).map(|text| (Code::LoginRejected, text)))
+        .chain(unlisted_upstream(observed))
+        .chain(self.damage_warning(observed).map(|text| (Code::WalDamaged, text)))
+        .chain(locked_out(observed).map(|text| (Code::LoginRejected, text)))
         .chain(
             impostors
                 .iter()
                 .map(|name| (Code::DuplicateStandbyName, super::impostors::warning(name))),
         );
-        let mut monitoring = seen.monitoring.clone();
+        let mut monitoring = observed.monitoring.clone();
         monitoring
             .conditions
             .extend(own.map(|(code, text)| Condition::new(code, text)));
@@ -98,32 +100,33 @@ impl Core {
             synced: self.replication.synced,
             primary_node: self.primary.reachability,
             alone: self.read_back.alone(),
-            rearmed: self.rearmed(seen),
-            info: info(config, seen.group.id, &self.ledger),
+            rearmed: self.rearmed(observed),
+            info: info(config, observed.group.id, &self.ledger),
             run: self.run,
-            sent_at: seen.now,
+            sent_at: observed.now,
             sent_wall_ms: None,
-            revision: seen.state.revision,
-            epoch_claim: self.epoch_claim(seen),
+            revision: observed.state.revision,
+            epoch_claim: self.epoch_claim(observed),
             awaits_lease: matches!(self.duty, Duty::AwaitLease(_)),
-            postgres: seen.has_postgres().then(|| self.postgres_report(seen)),
-            unpromotable: unpromotable.map(|why| self.with_start_error(seen, why)),
+            postgres: observed.has_postgres().then(|| self.postgres_report(observed)),
+            unpromotable: unpromotable.map(|why| self.with_start_error(observed, why)),
             is_full_of_wal: self.health.is_full_of_wal,
-            activity: self.activity(seen),
-            duty_rule: (seen.has_postgres() && self.duty_rule != AGREED).then(|| self.duty_rule.to_owned()),
-            empty: self.data.is_empty(&self.ledger) && !awaits_restore(seen, offer.as_ref()),
+            activity: self.activity(observed),
+            duty_rule: (observed.has_postgres() && self.duty_rule != AGREED)
+                .then(|| self.duty_rule.to_owned()),
+            empty: self.data.is_empty(&self.ledger) && !awaits_restore(observed, offer.as_ref()),
             offer,
-            serves: self.accepts_clients(seen),
+            serves: self.accepts_clients(observed),
             pause_request: self.role.prepared_stop().and_then(PreparedStop::pause_request),
             requests_pauses: true,
-            archive: seen.server.archive,
+            archive: observed.server.archive,
             proxy: config.proxy_address(),
-            vip_status: seen.vip,
+            vip_status: observed.vip,
             monitoring,
-            rebuild: self.rebuild_phase(seen),
-            remote: self.remote_report(seen),
-            lacking_slots: self.slots.lacking(seen).into_iter().collect(),
-            logical_slots: super::slots::definitions(seen),
+            rebuild: self.rebuild_phase(observed),
+            remote: self.remote_report(observed),
+            lacking_slots: self.slots.lacking(observed).into_iter().collect(),
+            logical_slots: super::slots::definitions(observed),
             unusable_slots: self.slots.unusable().to_vec(),
             impostors,
             late_ms: 0,
@@ -134,18 +137,18 @@ impl Core {
                 .rolling
                 .clone()
                 .into_iter()
-                .chain(self.upgrade_progress(seen))
-                .chain(seen.server.backups.iter().cloned())
+                .chain(self.upgrade_progress(observed))
+                .chain(observed.server.backups.iter().cloned())
                 .collect(),
         }
     }
 
     /// The warning of a standby that has found its WAL damaged during an election.
-    fn damage_warning(&self, seen: &Observation) -> Option<String> {
+    fn damage_warning(&self, observed: &Observation) -> Option<String> {
         let promise = self
             .replication
             .promise
-            .filter(|promise| Some(promise.epoch) == seen.state.primacy.fencing())?;
+            .filter(|promise| Some(promise.epoch) == observed.state.primacy.fencing())?;
         Some(format!(
             "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start the former primary. Do not \
          restart this member before there is a primary: the commits after the damage could then be lost unnoticed",
@@ -153,23 +156,23 @@ impl Core {
         ))
     }
 
-    fn why_unpromotable(&self, seen: &Observation) -> Option<String> {
-        let tried = self.health.spared.why(seen.now).map(str::to_owned);
-        let unfit = self.health.stuck(seen.now).or(tried);
+    fn why_unpromotable(&self, observed: &Observation) -> Option<String> {
+        let tried = self.health.promotion_backoff.why(observed.now).map(str::to_owned);
+        let unfit = self.health.stuck(observed.now).or(tried);
         let disk = self.tests.results.failure(&Test::OF_DISKS, LASTING_MS);
-        let lacks = || self.why_behind_pledge(seen);
+        let lacks = || self.why_behind_failsafe(observed);
         let late = self
             .data
             .system_id()
-            .filter(|found| seen.state.is_superseded(*found));
+            .filter(|found| observed.state.is_superseded(*found));
         let late = late.map(|_| "its data directory predates a major upgrade".to_owned());
         let unagreed = self.ledger.upstream_id;
         let unagreed =
             unagreed.map(|_| "its data is from an incomplete rebuild of the standby cluster".to_owned());
         unfit
             .or_else(|| disk.map(|problem| problem.detail.clone()))
-            .or_else(|| seen.server.barred.clone())
-            .or_else(|| cannot_load_quorum(seen))
+            .or_else(|| observed.server.barred.clone())
+            .or_else(|| cannot_load_quorum(observed))
             .or(unagreed)
             .or(late)
             .or_else(|| self.divergence())
@@ -177,13 +180,13 @@ impl Core {
     }
 
     /// PostgreSQL's own message about its failed start, while it is down.
-    fn why_not_started<'a>(&self, seen: &'a Observation) -> Option<&'a String> {
-        let words = seen.server.why_not_started.as_ref();
-        words.filter(|_| self.process(seen) == Process::Down)
+    fn why_not_started<'a>(&self, observed: &'a Observation) -> Option<&'a String> {
+        let words = observed.server.why_not_started.as_ref();
+        words.filter(|_| self.process(observed) == Process::Down)
     }
 
-    fn with_start_error(&self, seen: &Observation, why: String) -> String {
-        match self.why_not_started(seen) {
+    fn with_start_error(&self, observed: &Observation, why: String) -> String {
+        match self.why_not_started(observed) {
             Some(words) if !why.contains(words) => format!("{why}; PostgreSQL reported: {words}"),
             _ => why,
         }
@@ -191,31 +194,31 @@ impl Core {
 
     /// Why a former primary without usable data cannot be primary again: another member must take over, or an operator must
     /// decide.
-    fn why_without_data(&self, seen: &Observation) -> Option<String> {
+    fn why_without_data(&self, observed: &Observation) -> Option<String> {
         let gone = match &self.data.data {
             Data::Absent => Some("its data directory is missing or empty".to_owned()),
             Data::Broken(why) => Some(format!("its data directory is unusable: {why}")),
             Data::Unknown => self.data.unavailable.clone(),
             Data::Present { .. } => None,
         };
-        let had = seen.was_primary() && seen.state.system_id.is_some();
+        let had = observed.was_primary() && observed.state.system_id.is_some();
         gone.filter(|_| had && self.role.epoch().is_none())
     }
 
     /// This node's claim to the agreed epoch: `Holding` only if the epoch can still be used, `Ended` only after all its
     /// processes have ended.
-    fn epoch_claim(&self, seen: &Observation) -> EpochClaim {
-        let Some((_, epoch)) = seen.state.primacy.last() else {
+    fn epoch_claim(&self, observed: &Observation) -> EpochClaim {
+        let Some((_, epoch)) = observed.state.primacy.last() else {
             return EpochClaim::None;
         };
         let running = self.role.epoch();
-        if !seen.was_primary() || !self.caught_up {
+        if !observed.was_primary() || !self.caught_up {
             return match (running, self.caught_up) {
                 (Some(epoch), false) => EpochClaim::Holding { epoch },
                 _ => EpochClaim::None,
             };
         }
-        if running == Some(epoch) && self.role.is_end_stuck(seen.now) {
+        if running == Some(epoch) && self.role.is_end_stuck(observed.now) {
             // The end of the epoch cannot be reported, so its lease must expire.
             return EpochClaim::None;
         }
@@ -230,9 +233,9 @@ impl Core {
         let why = known
             .map_or("PostgreSQL is not running", |(_, why)| why)
             .to_owned();
-        match self.process(seen) {
+        match self.process(observed) {
             // The claim includes the end of the WAL, so it waits until that is read.
-            Process::Down if self.end_is_known(seen) => EpochClaim::Ended {
+            Process::Down if self.end_is_known(observed) => EpochClaim::Ended {
                 epoch,
                 end: self.data.end,
                 why,
@@ -246,30 +249,30 @@ impl Core {
         }
     }
 
-    fn end_is_known(&self, seen: &Observation) -> bool {
+    fn end_is_known(&self, observed: &Observation) -> bool {
         let nothing_there = matches!(self.data.data, Data::Absent | Data::Broken(_));
         let given_up = self.retries.unreadable >= UNREADABLE_AFTER;
-        let known = self.data.end.is_some() || nothing_there || given_up || self.is_read_slow(seen);
-        known && self.health.is_known(seen.now)
+        let known = self.data.end.is_some() || nothing_there || given_up || self.is_read_slow(observed);
+        known && self.health.is_known(observed.now)
     }
 
     /// With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL.
-    fn is_read_slow(&self, seen: &Observation) -> bool {
-        self.under_way.main.as_ref().is_some_and(|running| {
+    fn is_read_slow(&self, observed: &Observation) -> bool {
+        self.operations.main.as_ref().is_some_and(|running| {
             let reads = matches!(running.operation, Operation::ReadEnd { .. });
-            reads && seen.now.since(running.begun) > READS_ON_MS && seen.state.sync.is_on()
+            reads && observed.now.since(running.begun) > READS_ON_MS && observed.state.sync.is_on()
         })
     }
 
-    fn offer(&self, seen: &Observation) -> Option<BootstrapOffer> {
-        let config = &seen.config;
-        let (existing, end) = (self.data.system_id(), self.adopted_wal_end(seen));
+    fn offer(&self, observed: &Observation) -> Option<BootstrapOffer> {
+        let config = &observed.config;
+        let (existing, end) = (self.data.system_id(), self.adopted_wal_end(observed));
         // Existing data may be used without permission; creating a new database needs it.
         let allowed = config.bootstrap.allow || existing.is_some();
-        let ready = seen.state.system_id.is_none()
-            && seen.has_postgres()
+        let ready = observed.state.system_id.is_none()
+            && observed.has_postgres()
             && allowed
-            && self.why_unpromotable(seen).is_none()
+            && self.why_unpromotable(observed).is_none()
             && self.caught_up
             && (existing.is_some() && end.is_some() || self.data.is_empty(&self.ledger));
         if !ready {
@@ -297,13 +300,13 @@ impl Core {
             existing,
             restores,
             end,
-            standby: existing.is_some() && self.adopts_standby(seen),
+            standby: existing.is_some() && self.adopts_standby(observed),
         })
     }
 
     /// End of the adopted data's WAL: from the running server, else as read from disk.
-    fn adopted_wal_end(&self, seen: &Observation) -> Option<WalEnd> {
-        let probe = seen.probe().filter(|_| self.hosts_guest(seen));
+    fn adopted_wal_end(&self, observed: &Observation) -> Option<WalEnd> {
+        let probe = observed.probe().filter(|_| self.runs_adopted(observed));
         let live = probe.and_then(|probe| {
             Some(WalEnd {
                 timeline: probe.timeline?,
@@ -314,26 +317,26 @@ impl Core {
     }
 
     /// Whether the adopted data is a standby's; such data cannot bootstrap a cluster.
-    fn adopts_standby(&self, seen: &Observation) -> bool {
-        match self.process(seen) {
+    fn adopts_standby(&self, observed: &Observation) -> bool {
+        match self.process(observed) {
             Process::Up(Some(role)) => role != Role::Primary,
             _ => self.data.standby,
         }
     }
 
     /// The running operation, else the present problem.
-    fn activity(&self, seen: &Observation) -> Option<String> {
-        let Some(operation) = self.under_way.main() else {
+    fn activity(&self, observed: &Observation) -> Option<String> {
+        let Some(operation) = self.operations.main() else {
             let words = || {
-                self.why_not_started(seen)
+                self.why_not_started(observed)
                     .map(|why| format!("PostgreSQL did not start: {why}"))
             };
             let trouble = self.divergence().or_else(|| self.server.trouble.clone());
             return trouble
-                .map(|why| self.with_start_error(seen, why))
+                .map(|why| self.with_start_error(observed, why))
                 .or_else(words)
                 .or_else(|| self.read_back.lasting().cloned())
-                .or_else(|| locked_out(seen));
+                .or_else(|| locked_out(observed));
         };
         let what = match operation {
             Operation::Bootstrap { .. } | Operation::Adopt { .. } => "creating the database cluster",
@@ -345,7 +348,7 @@ impl Core {
             Operation::Restart { .. } => "starting as primary",
             _ => return None,
         };
-        let what = match &seen.progress {
+        let what = match &observed.progress {
             Some(progress) => format!("{what} {progress}"),
             None => what.to_owned(),
         };
@@ -355,46 +358,46 @@ impl Core {
         })
     }
 
-    fn postgres_report(&self, seen: &Observation) -> PostgresReport {
-        let pid = seen.guard.postmaster;
+    fn postgres_report(&self, observed: &Observation) -> PostgresReport {
+        let pid = observed.guard.postmaster;
         // The redo position is read together with the end of the WAL. If even that is slow, a restart must not count as fast.
-        let redo = self.data.redo.or(self.is_read_slow(seen).then(Lsn::default));
+        let redo = self.data.redo.or(self.is_read_slow(observed).then(Lsn::default));
         let mut report = PostgresReport {
-            state: self.postgres_state(seen),
-            role: self.reported_role(seen),
+            state: self.postgres_state(observed),
+            role: self.reported_role(observed),
             system_id: self.data.system_id(),
             timeline: self.data.timeline,
             fork: self.data.fork,
             redo: redo.filter(|_| pid.is_none()),
-            wal_end: self.wal_end(seen),
-            reading_wal: self.is_reading_wal(seen),
-            has_many_orphans: (seen.guard.has_many_orphans || self.server.has_leftovers(seen.now))
+            wal_end: self.wal_end(observed),
+            reading_wal: self.is_reading_wal(observed),
+            has_many_orphans: (observed.guard.has_many_orphans || self.server.has_leftovers(observed.now))
                 && self.is_end_unasked(),
             found_stopped: pid.is_none() && !self.wal.saw_primary,
             diverged: self.divergence().is_some(),
-            continues_replay: self.continues_replay(seen),
+            continues_replay: self.continues_replay(observed),
             reached: self.ledger.reached,
-            locked_out: locked_out(seen).is_some(),
-            is_stranded: self.stall.is_stranded(seen.now),
+            locked_out: locked_out(observed).is_some(),
+            is_stranded: self.stall.is_stranded(observed.now),
             tablespaces: self.health.tablespaces.clone(),
-            oldest: seen.probed.oldest.filter(|_| pid.is_some()),
+            oldest: observed.probed.oldest.filter(|_| pid.is_some()),
             ..PostgresReport::default()
         };
-        let Some(probe) = seen.probe().filter(|_| pid.is_some()) else {
+        let Some(probe) = observed.probe().filter(|_| pid.is_some()) else {
             return report;
         };
-        report.said_ms = seen.now.since(seen.probed.at);
+        report.said_ms = observed.now.since(observed.probed.at);
         report.server_version = probe.server_version;
         report.postmaster_start_time = Some(probe.start_time.clone());
         report.pending_restart.clone_from(&probe.pending_restart);
         let written = self.replication.configured.as_ref();
-        report.is_reloading = written.is_none_or(|written| written.settings != seen.settings)
+        report.is_reloading = written.is_none_or(|written| written.settings != observed.settings)
             || self.replication.reread
-            || self.under_way.main().is_some_and(Operation::configures)
-            || self.read_back.probe(seen).is_none();
+            || self.operations.main().is_some_and(Operation::configures)
+            || self.read_back.probe(observed).is_none();
         report.timeline = probe
             .timeline
-            .max(self.postmaster.timeline(seen))
+            .max(self.postmaster.timeline(observed))
             .max(report.timeline);
         if probe.in_recovery {
             report.received = probe.received;
@@ -407,7 +410,7 @@ impl Core {
                 (false, false) => None,
             };
             report.replication_state = state.map(str::to_owned);
-            report.streamed_in = self.postmaster.streamed_in(seen);
+            report.streamed_in = self.postmaster.streamed_in(observed);
         } else {
             report.location = probe.location;
             report.senders = probe.walsenders.iter().map(sender).collect();
@@ -417,12 +420,12 @@ impl Core {
     }
 
     /// State of the local PostgreSQL in Patroni's terms.
-    fn postgres_state(&self, seen: &Observation) -> PostgresState {
-        let runs = seen.guard.postmaster.is_some();
+    fn postgres_state(&self, observed: &Observation) -> PostgresState {
+        let runs = observed.guard.postmaster.is_some();
         let restarts = self.requests.restarts_after().is_some();
-        match self.under_way.main() {
+        match self.operations.main() {
             Some(Operation::Bootstrap { .. }) if !runs => {
-                let restores = seen.config.bootstrap.restores();
+                let restores = observed.config.bootstrap.restores();
                 return if restores {
                     PostgresState::CustomBootstrap
                 } else {
@@ -446,20 +449,20 @@ impl Core {
             }
             _ => {}
         }
-        match self.process(seen) {
+        match self.process(observed) {
             // An adopted primary serves clients, but not for this cluster: that begins with a lease.
-            Process::Up(Some(Role::Primary)) if self.hosts_guest(seen) => PostgresState::Starting,
-            Process::Up(Some(_)) if seen.probed.failing_since.is_none() => PostgresState::Running,
+            Process::Up(Some(Role::Primary)) if self.runs_adopted(observed) => PostgresState::Starting,
+            Process::Up(Some(_)) if observed.probed.failing_since.is_none() => PostgresState::Running,
             Process::Up(Some(_)) => PostgresState::Unknown,
             Process::Up(None) => PostgresState::Starting,
             Process::Ending => PostgresState::Stopping,
             Process::Down if restarts => PostgresState::Restarting,
-            Process::Down => self.server.ending.word(seen.state.pause.is_on()),
+            Process::Down => self.server.ending.word(observed.state.pause.is_on()),
         }
     }
 
-    fn reported_role(&self, seen: &Observation) -> Role {
-        match self.process(seen) {
+    fn reported_role(&self, observed: &Observation) -> Role {
+        match self.process(observed) {
             Process::Up(Some(role)) => role,
             _ if self.server.ended.is_some() => Role::Demoted,
             _ if self.data.system_id().is_none() => Role::Uninitialized,
@@ -468,56 +471,60 @@ impl Core {
     }
 
     /// Whether clients may use this node as primary.
-    fn accepts_clients(&self, seen: &Observation) -> bool {
-        let writable = seen.probe().is_some_and(|probe| !probe.in_recovery);
-        let answers = seen.probed.failing_since.is_none();
+    fn accepts_clients(&self, observed: &Observation) -> bool {
+        let writable = observed.probe().is_some_and(|probe| !probe.in_recovery);
+        let answers = observed.probed.failing_since.is_none();
         // A late grant does not cancel a fence that has begun.
         let ending = matches!(
-            self.under_way.main(),
+            self.operations.main(),
             Some(Operation::Fence(_) | Operation::Stop(_) | Operation::ChangeVersion { .. })
         );
         let serving = self.is_serving() && self.role.is_verified_primary();
-        serving && !ending && writable && answers && self.gate_is_open(seen)
+        serving && !ending && writable && answers && self.gate_is_open(observed)
     }
 
     /// Reports, while a pause ends, that this node has a deadline again or no primary.
-    fn rearmed(&self, seen: &Observation) -> Option<Revision> {
-        let crate::cluster::Pause::Ending { since } = seen.state.pause else {
+    fn rearmed(&self, observed: &Observation) -> Option<Revision> {
+        let crate::cluster::Pause::Ending { since } = observed.state.pause else {
             return None;
         };
-        let bound = self.role.epoch().is_none() || seen.guard.armed.is_some() && seen.lease.is_bound;
+        let bound = self.role.epoch().is_none() || observed.guard.armed.is_some() && observed.lease.is_bound;
         (self.caught_up && bound).then_some(since)
     }
 
     /// Patroni's line on what this node does while it has no action to take.
-    pub(super) fn status_line(&self, seen: &Observation) -> Option<String> {
-        if !seen.has_postgres() || !self.under_way.is_idle() || self.is_leaving() {
+    pub(super) fn status_line(&self, observed: &Observation) -> Option<String> {
+        if !observed.has_postgres() || !self.operations.is_idle() || self.is_leaving() {
             return None;
         }
-        let streams = || seen.probe().is_some_and(|probe| probe.is_streaming());
-        let state = match (&self.duty, seen.state.primacy.held()) {
+        let streams = || observed.probe().is_some_and(|probe| probe.is_streaming());
+        let state = match (&self.duty, observed.state.primacy.held()) {
             (Duty::Serve(epoch), _) if self.role.verified_epoch() == Some(*epoch) => IdleRole::Primary,
-            (Duty::Follow(_), _) if seen.is_standby_leader() => IdleRole::StandbyLeader,
+            (Duty::Follow(_), _) if observed.is_standby_leader() => IdleRole::StandbyLeader,
             (Duty::Follow(leader), _) if streams() => IdleRole::Standby(leader),
-            (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => {
+            (Duty::Wait(_), Some(_)) if observed.state.system_id.is_none() && !observed.is_holder() => {
                 IdleRole::AwaitingBootstrap
             }
             _ => return None,
         };
-        Some(lines::calm(&seen.config.name, state, seen.state.pause.is_on()))
+        Some(lines::calm(
+            &observed.config.name,
+            state,
+            observed.state.pause.is_on(),
+        ))
     }
 }
 
 /// Whether this node would restore a backup and cannot offer it now, as after a failed attempt: others must not begin with older
 /// data meanwhile.
-fn awaits_restore(seen: &Observation, offer: Option<&BootstrapOffer>) -> bool {
-    seen.state.system_id.is_none() && seen.config.bootstrap.restores() && offer.is_none()
+fn awaits_restore(observed: &Observation, offer: Option<&BootstrapOffer>) -> bool {
+    observed.state.system_id.is_none() && observed.config.bootstrap.restores() && offer.is_none()
 }
 
 /// Why the running server refuses this daemon's login, if it does.
-fn locked_out(seen: &Observation) -> Option<String> {
-    seen.guard.postmaster?;
-    seen.server.refuses_login.clone()
+fn locked_out(observed: &Observation) -> Option<String> {
+    observed.guard.postmaster?;
+    observed.server.refuses_login.clone()
 }
 
 fn sender(walsender: &WalSender) -> Sender {

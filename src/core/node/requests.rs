@@ -20,7 +20,7 @@ const BEFORE_START_MS: u64 = 290_000;
 /// Pending requests of operators.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pub(super) again: Option<PendingRestart>,
+    pub(super) restart: Option<PendingRestart>,
     scheduled: Option<Scheduled>,
     /// The last rolling restart that has restarted this member, and how far that is.
     pub(super) rolling: Option<(Revision, MemberProgress)>,
@@ -73,12 +73,12 @@ struct Scheduled {
 impl Requests {
     /// The epoch that ends only for a restart on this node.
     pub(super) fn restarts_after(&self) -> Option<Epoch> {
-        self.again.as_ref()?.ending
+        self.restart.as_ref()?.ending
     }
 
     /// Time allowed for the requested start, seconds.
     pub(super) fn timeout_s(&self) -> Option<u64> {
-        self.again.as_ref()?.timeout_s
+        self.restart.as_ref()?.timeout_s
     }
 
     /// Schedules a restart of the server that was started at `started`.

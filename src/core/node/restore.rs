@@ -1,52 +1,111 @@
-//! Decides when a standby may use its `restore_command`: only while streaming cannot give it the WAL that it needs. Otherwise a
-//! hanging archive would keep it from following a new primary, and from being promoted.
+//! This node's part in the restore of the whole cluster. What is due is decided by `procedure::backup::duty`.
 
 use super::Core;
+use super::data::{DataCopy, DataDirStatus};
+use super::next::Step;
 use super::observation::Observation;
-use super::stall::{ARCHIVE_MS, REMOVED_MS};
-use crate::postgres::RestoreGate;
+use super::operation::{Before, Kind, Operation};
+use crate::cluster::{DataMove, Epoch};
+use crate::decide::duty::{Data, Duty};
+use crate::node::ledger::DataOperation;
+use crate::procedure::backup::duty::data_move;
 
 impl Core {
-    /// Turns a stalled standby to the archive, or back to its stream.
-    pub(super) fn watch_archive_need(&mut self, seen: &Observation) {
-        let (epoch, probe, stall) = (seen.state.epoch, seen.probe(), &self.stall);
-        if seen.guard.postmaster.is_none()
-            || probe.is_some_and(|probe| probe.is_streaming() || !probe.in_recovery || !probe.restores)
+    /// Until a copy is installed, nothing that was read from the data directory may be reported or used: it is about other data.
+    pub(super) fn watch_restore(&mut self, observed: &Observation) {
+        let required = data_move(&observed.state, &observed.config.name);
+        self.completed_move.take_if(|moved| Some(*moved) != required);
+        if !self.caught_up
+            || self.completed_move.is_some()
+            || !matches!(required, Some(DataMove::Install { .. }))
         {
-            self.postmaster.needs_archive_in = None;
             return;
         }
-        // A standby that accepts no connections yet has begun its recovery at the redo position.
-        let has = probe.map_or(self.data.redo, |probe| probe.received.max(probe.replayed));
-        let is_removed = seen
-            .primary_oldest()
-            .is_some_and(|(_, oldest)| has < Some(oldest));
-        // The primary's oldest WAL says nothing about a standby that is the source.
-        let may_be_removed = is_removed || seen.cascade_source().is_some() || seen.state.primacy.is_standby();
-        let is_due =
-            may_be_removed && stall.ms(seen.now) >= REMOVED_MS || stall.served_ms(seen.now) >= ARCHIVE_MS;
-        let is_needed = is_due || self.postmaster.needs_archive_in == Some(epoch);
-        self.postmaster.needs_archive_in = is_needed.then_some(epoch);
+        if self.role.epoch() >= observed.state.last_restore().map(|restored| restored.epoch) {
+            self.completed_move = required;
+        } else {
+            self.data = DataDirStatus::default();
+            self.replication.promise = None;
+        }
     }
 
-    /// What the local server may fetch from the archive now.
-    pub(super) fn restore_gate(&self, seen: &Observation) -> RestoreGate {
-        let is_restored_alone = self.retries.copies > 0 && seen.restores_alone();
-        let is_needed = self.postmaster.needs_archive_in.is_some()
-            || seen.follows_archive()
-            || is_restored_alone
-            || self.copy.needs_archive();
-        // With the other cluster's history file, a demoted primary would skip its own WAL after the fork, but keep the pages.
-        let replayed = seen.probe().and_then(|probe| probe.replayed);
-        let replays_own = !self.reinit.rebuilds
-            && self.retries.copies == 0
-            && replayed < seen.state.inherited_wal.map(|end| end.lsn);
-        match seen.state.timeline() {
-            _ if !is_needed || seen.state.primacy.fencing().is_some() => RestoreGate::Closed,
-            Some(timeline) if seen.is_standby_leader() && replays_own => RestoreGate::UpTo(timeline),
-            _ if seen.is_standby_leader() => RestoreGate::Open,
-            _ if seen.is_holder() => RestoreGate::Closed,
-            timeline => timeline.map_or(RestoreGate::Open, RestoreGate::UpTo),
+    /// The duty while a restore moves this node's data.
+    pub(super) fn restore_duty(&self, observed: &Observation) -> Option<Duty> {
+        let (required, is_moved) = (
+            data_move(&observed.state, &observed.config.name)?,
+            self.completed_move.is_some(),
+        );
+        match required {
+            DataMove::Install { .. } if is_moved => None,
+            DataMove::Lend(_) if is_moved => Some(Duty::Wait(
+                "its data directory is being restored in place".to_owned(),
+            )),
+            // As with `reinit`, a standby gives up its data only while the primary is reachable; and not in a pause.
+            DataMove::Lend(_)
+                if self.ledger.doing.is_none()
+                    && (self.role.epoch().is_some()
+                        || observed.state.pause.is_on()
+                        || observed.primary_endpoint(false).is_none()) =>
+            {
+                None
+            }
+            _ => Some(Duty::MoveData(required)),
         }
+    }
+
+    /// A standby that replays the archive shows its timeline late, and may begin on one from before the agreed history.
+    pub(super) fn trust_restored(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
+        let is_trusted = self.copy.catches_up_in == Some(observed.state.epoch)
+            && matches!(self.data.data, Data::Present { .. });
+        match agreed {
+            Duty::Rewind(primary, _) | Duty::Clone(primary, _) if is_trusted => {
+                Some(Duty::Follow(primary.clone()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Serves until a checkpoint is written and the archive is up to date, then stops.
+    pub(super) fn stop_for_restore(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
+        if !self.may_stop() {
+            return self.serve_and_prepare(observed, epoch, Before::Restore(epoch));
+        }
+        self.retries
+            .may(Kind::Stop, observed.now)
+            .then_some(Step::Begin(Operation::StopForRestore(epoch)))
+            .into_iter()
+            .collect()
+    }
+
+    pub(super) fn begin_move(&mut self, step: DataMove, observed: &Observation) {
+        self.callbacks.expect_stop(false);
+        self.replication.configured = None;
+        match step {
+            DataMove::Install { timeline, .. } => self.actions.info(format!(
+                "restore cutover: replacing the data with the copy on timeline {timeline}"
+            )),
+            DataMove::Lend(_) if self.ledger.doing.is_none() => {
+                self.actions
+                    .warn("the standby's data directory is used for a restore in place");
+                self.replace_data(DataOperation::Clone, self.new_copy(observed));
+            }
+            DataMove::Lend(_) => {}
+        }
+    }
+
+    pub(super) fn on_moved(&mut self, step: DataMove) {
+        self.completed_move = Some(step);
+        self.copy = DataCopy::default();
+        self.wal.last_location = None;
+        self.server.trouble = match step {
+            DataMove::Lend(_) => Some("its data directory is being restored in place".to_owned()),
+            DataMove::Install { .. } => {
+                self.record(|ledger| {
+                    ledger.doing = None;
+                    ledger.reached = None;
+                });
+                None
+            }
+        };
     }
 }

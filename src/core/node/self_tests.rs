@@ -165,9 +165,9 @@ impl SelfTester {
     }
 
     /// Whether this node must connect to the primary, and its last attempt has not succeeded. It then keeps its data as it is.
-    pub(super) fn lacks_link(&self, seen: &Observation) -> bool {
+    pub(super) fn lacks_link(&self, observed: &Observation) -> bool {
         self.checks.iter().any(|(check, attempts)| {
-            matches!(check, Check::Connect(to, _) if Some(to) == seen.state.primacy.holder())
+            matches!(check, Check::Connect(to, _) if Some(to) == observed.state.primacy.holder())
                 && (!attempts.has_ended || attempts.failed_since.is_some())
         })
     }
@@ -175,23 +175,25 @@ impl SelfTester {
     /// Updates the results, and returns the checks to begin.
     pub(super) fn look(
         &mut self,
-        seen: &Observation,
+        observed: &Observation,
         tablespaces: &[Tablespace],
         stall: &Stall,
     ) -> Vec<Check> {
-        let now = seen.now;
+        let now = observed.now;
         if now.since(std::mem::replace(&mut self.stepped_at, now)) > STALLED_MS {
             self.resumed_at = now;
         }
-        let flushed = seen.probe().and_then(|probe| probe.location.or(probe.received));
+        let flushed = observed
+            .probe()
+            .and_then(|probe| probe.location.or(probe.received));
         if flushed.is_some() && flushed != self.flushed.0 {
             self.flushed = (flushed, now);
         }
-        let xmax = seen.probe().and_then(|probe| probe.xmax);
+        let xmax = observed.probe().and_then(|probe| probe.xmax);
         if xmax.is_some() && xmax != self.xmax.0 {
             self.xmax = (xmax, now);
         }
-        let wanted = self.wanted(seen, tablespaces, stall);
+        let wanted = self.wanted(observed, tablespaces, stall);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
         self.checks.retain(|check, attempts| {
             wanted.contains(check)
@@ -203,8 +205,12 @@ impl SelfTester {
                 ..Attempts::default()
             });
         }
-        self.results = self.summarize(seen);
-        let reports = seen.answer.digest.iter().flat_map(|aged| aged.report.problems());
+        self.results = self.summarize(observed);
+        let reports = observed
+            .answer
+            .digest
+            .iter()
+            .flat_map(|aged| aged.report.problems());
         let is_in_doubt = reports
             .chain(&self.results.problems)
             .any(|problem| problem.test == Test::Login && problem.for_ms < RECENT_MS);
@@ -231,31 +237,32 @@ impl SelfTester {
     }
 
     /// The checks that apply now.
-    fn wanted(&self, seen: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
-        let mut checks = vec![Check::RaftDir(seen.config.raft.data_dir.clone())];
-        checks.extend(seen.config.vip.as_ref().map(|_| Check::Carrier));
-        let Some(section) = &seen.config.postgresql else {
+    fn wanted(&self, observed: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
+        let mut checks = vec![Check::RaftDir(observed.config.raft.data_dir.clone())];
+        checks.extend(observed.config.vip.as_ref().map(|_| Check::Carrier));
+        let Some(section) = &observed.config.postgresql else {
             return checks;
         };
-        if let Some(postmaster) = seen.guard.postmaster {
+        if let Some(postmaster) = observed.guard.postmaster {
             checks.push(Check::WalDir(section.data_dir.join("pg_wal")));
             checks.push(Check::Volume(section.data_dir.clone()));
             checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
-            checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
+            checks.extend(accepts_logins(observed).then_some(Check::Login(postmaster)));
         }
-        let streams = !seen.is_holder() && !seen.follows_archive() && seen.cascade_source().is_none();
-        let Some((holder, primary)) = seen
+        let streams =
+            !observed.is_holder() && !observed.follows_archive() && observed.cascade_source().is_none();
+        let Some((holder, primary)) = observed
             .state
             .primacy
             .holder()
-            .zip(seen.primary_endpoint(false))
+            .zip(observed.primary_endpoint(false))
             .filter(|_| streams)
         else {
             return checks;
         };
-        checks.extend(self.links(seen, Check::Connect, holder, &primary));
+        checks.extend(self.links(observed, Check::Connect, holder, &primary));
         if stall.is_starved && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
-            checks.extend(self.links(seen, Check::Transfer, holder, &primary));
+            checks.extend(self.links(observed, Check::Transfer, holder, &primary));
         }
         checks
     }
@@ -263,7 +270,7 @@ impl SelfTester {
     /// This check of the link to the primary and, while that fails, of the links to the other standbys, which show whose fault it is.
     fn links(
         &self,
-        seen: &Observation,
+        observed: &Observation,
         check: fn(MemberName, Endpoint) -> Check,
         holder: &MemberName,
         primary: &Endpoint,
@@ -273,7 +280,7 @@ impl SelfTester {
         if attempts.is_none_or(|attempts| attempts.failed_since.is_none()) {
             return vec![upstream];
         }
-        let others = seen.others().filter_map(|report| {
+        let others = observed.others().filter_map(|report| {
             let name = report.member();
             let runs = report.postgres.as_ref()?.state == PostgresState::Running;
             (runs && name != holder).then_some(check(name.clone(), report.info.postgres.clone()?))
@@ -281,8 +288,8 @@ impl SelfTester {
         others.chain([upstream]).collect()
     }
 
-    fn summarize(&mut self, seen: &Observation) -> SelfTests {
-        let now = seen.now;
+    fn summarize(&mut self, observed: &Observation) -> SelfTests {
+        let now = observed.now;
         let elapsed = |since: Moment| now.since(since.max(self.resumed_at));
         let checked = self.checks.iter().filter_map(|(check, attempts)| {
             let hanging = attempts
@@ -314,14 +321,14 @@ impl SelfTester {
                 is_error: attempts.errors >= 2,
             })
         });
-        let query = seen
+        let query = observed
             .probed
             .hanging_since
-            .filter(|_| accepts_logins(seen))
+            .filter(|_| accepts_logins(observed))
             .map(|since| TestProblem {
                 test: Test::Query,
                 peer: None,
-                detail: match &seen.server.refuses_login {
+                detail: match &observed.server.refuses_login {
                     Some(why) => format!("the daemon has no working session left, and {why}"),
                     None => "PostgreSQL does not respond to queries".to_owned(),
                 },
@@ -335,16 +342,16 @@ impl SelfTester {
             .filter(|problem| problem.is_error || problem.has_failed_for(FAILED_MS));
         self.failed_at.extend(failed.map(|problem| (problem.test, now)));
         self.failed_at
-            .retain(|test, at| now.since(*at) < test.limit_ms(&seen.settings));
+            .retain(|test, at| now.since(*at) < test.limit_ms(&observed.settings));
         // With `synchronous_commit = off`, commits are acknowledged until the WAL buffers are full.
         let commits_unflushed = self.xmax.1.since(self.flushed.1) > FAILED_MS / 2
-            && now.since(self.xmax.1) < Test::DataDisk.limit_ms(&seen.settings);
+            && now.since(self.xmax.1) < Test::DataDisk.limit_ms(&observed.settings);
         SelfTests {
             still_commits: (now.since(self.flushed.1) < FAILED_MS || commits_unflushed)
                 && problems.iter().any(|problem| problem.test == Test::DataDisk),
             problems,
             unproven: self.failed_at.keys().copied().collect(),
-            has_primary_vip: seen
+            has_primary_vip: observed
                 .config
                 .vip
                 .as_ref()
@@ -354,8 +361,8 @@ impl SelfTester {
 }
 
 /// Whether the running server has answered since its start, and is not shutting down.
-fn accepts_logins(seen: &Observation) -> bool {
-    seen.guard.postmaster.is_some()
-        && seen.probe().is_some()
-        && seen.probed.status != Some(ServerStatus::Stopping)
+fn accepts_logins(observed: &Observation) -> bool {
+    observed.guard.postmaster.is_some()
+        && observed.probe().is_some()
+        && observed.probed.status != Some(ServerStatus::Stopping)
 }

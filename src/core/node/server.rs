@@ -59,9 +59,9 @@ pub(super) enum PostmasterEnd {
 
 impl PostmasterEnd {
     /// How the postmaster would end now.
-    pub(super) fn now(under_way: &RunningOperations) -> Self {
-        let is_external = matches!(under_way.main(), Some(Operation::Stop(Stop::Begun)));
-        if under_way.stops() && !is_external {
+    pub(super) fn now(operations: &RunningOperations) -> Self {
+        let is_external = matches!(operations.main(), Some(Operation::Stop(Stop::Begun)));
+        if operations.stops() && !is_external {
             Self::Asked
         } else {
             Self::Unasked

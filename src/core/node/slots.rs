@@ -9,7 +9,7 @@ use crate::cluster::{
     Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
 };
 use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
-use crate::node::ledger::Facts;
+use crate::node::ledger::LedgerRecord;
 use crate::postgres::slot_name;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,14 +110,18 @@ impl SlotKeeper {
     }
 
     /// Takes in which members are heard, and which postmaster runs.
-    pub(super) fn look(&mut self, seen: &Observation) {
-        let heard = seen.answer.digest.iter();
-        let heard = heard.map(|seen| (seen.report.member(), seen.age_ms));
-        self.last_heard.look(&seen.state, heard, seen.answer.at, seen.now);
-        if self.postmaster != seen.guard.postmaster {
-            self.postmaster = seen.guard.postmaster;
+    pub(super) fn look(&mut self, observed: &Observation) {
+        let ages = observed
+            .answer
+            .digest
+            .iter()
+            .map(|aged| (aged.report.member(), aged.age_ms));
+        self.last_heard
+            .look(&observed.state, ages, observed.answer.at, observed.now);
+        if self.postmaster != observed.guard.postmaster {
+            self.postmaster = observed.guard.postmaster;
             let old = std::mem::take(&mut self.logical);
-            if seen.now.since(self.next) <= SHORT_RESTART_MS {
+            if observed.now.since(self.next) <= SHORT_RESTART_MS {
                 self.logical.before_restart = [old.complete, old.before_restart].concat();
             }
             self.forget();
@@ -125,10 +129,17 @@ impl SlotKeeper {
     }
 
     /// The members whose slots belong on this node.
-    pub(super) fn needed(&self, seen: &Observation, is_primary: bool) -> Slots {
-        let (me, now) = (&seen.config.name, seen.now);
-        let mut slots = slots(me, is_primary, &seen.state, &seen.settings, &self.last_heard, now);
-        slots.drop.retain(|name| may_drop(&seen.settings, name));
+    pub(super) fn needed(&self, observed: &Observation, is_primary: bool) -> Slots {
+        let (me, now) = (&observed.config.name, observed.now);
+        let mut slots = slots(
+            me,
+            is_primary,
+            &observed.state,
+            &observed.settings,
+            &self.last_heard,
+            now,
+        );
+        slots.drop.retain(|name| may_drop(&observed.settings, name));
         slots
     }
 
@@ -136,29 +147,30 @@ impl SlotKeeper {
     /// operator's mistake can make fail, do not delay that.
     pub(super) fn due_on_primary(
         &self,
-        seen: &Observation,
-        ledger: &Facts,
+        observed: &Observation,
+        ledger: &LedgerRecord,
         settled: bool,
     ) -> Option<SlotWork> {
-        let slots = self.needed(seen, true);
-        let gone = |name: &&MemberName| seen.state.member(name).is_none() && may_drop(&seen.settings, name);
-        let taken_out = seen.state.removed.keys().filter(gone).cloned().collect();
-        let senders = seen.probe().map(|probe| &probe.walsenders);
+        let slots = self.needed(observed, true);
+        let gone =
+            |name: &&MemberName| observed.state.member(name).is_none() && may_drop(&observed.settings, name);
+        let taken_out = observed.state.removed.keys().filter(gone).cloned().collect();
+        let senders = observed.probe().map(|probe| &probe.walsenders);
         let streams = |name: &MemberName| {
             senders.is_some_and(|all| all.iter().any(|sender| sender.application_name == name.as_str()))
         };
         let is_restless = !slots.drop.is_empty() || !slots.keep.iter().all(streams);
         let permanent = if settled {
-            permanent(seen, true)
+            permanent(observed, true)
         } else {
             BTreeMap::new()
         };
         let dismissed = if settled {
-            dismissed(seen, ledger, &permanent, &slots)
+            dismissed(observed, ledger, &permanent, &slots)
         } else {
             Vec::new()
         };
-        let reports = seen.answer.digest.iter().map(|seen| &seen.report);
+        let reports = observed.answer.digest.iter().map(|aged| &aged.report);
         let awaited = reports
             .filter(|report| settled && streams(report.member()))
             .flat_map(|report| {
@@ -166,10 +178,10 @@ impl SlotKeeper {
                 lacking.map(|slot| (report.member().clone(), slot.clone()))
             });
         let work = SlotWork {
-            reached: positions(seen, &slots),
+            reached: positions(observed, &slots),
             awaited: awaited.collect(),
-            is_synchronous: seen.state.sync.is_on(),
-            has_inherited_slots: seen.state.handover.generation > 0,
+            is_synchronous: observed.state.sync.is_on(),
+            has_inherited_slots: observed.state.handover.generation > 0,
             dismissed,
             taken_out,
             permanent,
@@ -178,43 +190,43 @@ impl SlotKeeper {
         };
         let has_problems = !self.problems().is_empty() || !self.unusable().is_empty();
         let has_permanent = !work.permanent.is_empty() || has_problems;
-        self.is_due(&work, is_restless || has_permanent, seen)
+        self.is_due(&work, is_restless || has_permanent, observed)
             .then_some(work)
     }
 
     /// The maintenance that is due on a standby.
     pub(super) fn due_on_standby(
         &self,
-        seen: &Observation,
-        ledger: &Facts,
-        pledge: &FailsafePromise,
+        observed: &Observation,
+        ledger: &LedgerRecord,
+        failsafe: &FailsafePromise,
     ) -> Option<SlotWork> {
-        let slots = self.needed(seen, false);
-        let permanent = permanent(seen, false);
-        let source = seen.cascade_source().unwrap_or(&seen.config.name);
-        let kept = seen.agreed_primary();
+        let slots = self.needed(observed, false);
+        let permanent = permanent(observed, false);
+        let source = observed.cascade_source().unwrap_or(&observed.config.name);
+        let kept = observed.agreed_primary();
         let kept = kept
-            .filter(|(epoch, _)| pledge.is_for(*epoch, seen.now))
+            .filter(|(epoch, _)| failsafe.is_for(*epoch, observed.now))
             .map(|(_, at)| at);
-        let lacking = self.lacking(seen).into_iter();
+        let lacking = self.lacking(observed).into_iter();
         let work = SlotWork {
-            reached: positions(seen, &slots),
-            dismissed: dismissed(seen, ledger, &permanent, &slots),
+            reached: positions(observed, &slots),
+            dismissed: dismissed(observed, ledger, &permanent, &slots),
             taken_out: Vec::new(),
             is_synchronous: false,
             has_inherited_slots: false,
-            awaited: lacking.map(|slot| (seen.config.name.clone(), slot)).collect(),
-            primary: seen.primary_endpoint(false).or(kept),
+            awaited: lacking.map(|slot| (observed.config.name.clone(), slot)).collect(),
+            primary: observed.primary_endpoint(false).or(kept),
             feeder: slot_name(source.as_str()),
             // In a pause nothing is dropped.
-            ignored: if seen.state.pause.is_on() {
+            ignored: if observed.state.pause.is_on() {
                 vec![SlotPattern::default()]
             } else {
-                seen.settings.ignored_slots.clone()
+                observed.settings.ignored_slots.clone()
             },
             logical: self.logical.clone(),
-            primary_until: primary_until(seen, ledger),
-            may_synchronize: is_direct(seen),
+            primary_until: primary_until(observed, ledger),
+            may_synchronize: is_direct(observed),
             permanent,
             slots,
         };
@@ -224,11 +236,11 @@ impl SlotKeeper {
             .is_some_and(|known| known.reached != work.reached);
         let busy = !work.slots.drop.is_empty() || !work.dismissed.is_empty();
         let is_restless = moved || busy || !self.logical.problems.is_empty() || !work.permanent.is_empty();
-        self.is_due(&work, is_restless, seen).then_some(work)
+        self.is_due(&work, is_restless, observed).then_some(work)
     }
 
     /// At once if other slots are needed, else periodically.
-    fn is_due(&self, work: &SlotWork, is_restless: bool, seen: &Observation) -> bool {
+    fn is_due(&self, work: &SlotWork, is_restless: bool, observed: &Observation) -> bool {
         let same = |known: &SlotWork| {
             known.slots == work.slots
                 && known.taken_out == work.taken_out
@@ -238,21 +250,27 @@ impl SlotKeeper {
                 && work.awaited.is_subset(&known.awaited)
         };
         let is_restless = is_restless || !work.awaited.is_empty();
-        !self.known.as_ref().is_some_and(same) || is_restless && seen.now >= self.next
+        !self.known.as_ref().is_some_and(same) || is_restless && observed.now >= self.next
     }
 
     /// Records that this maintenance begins.
-    pub(super) fn begun(&mut self, work: &SlotWork, seen: &Observation) {
+    pub(super) fn begun(&mut self, work: &SlotWork, observed: &Observation) {
         let (least, most) = PACE_MS;
-        let pace_ms = seen.settings.loop_wait_s.saturating_mul(1_000).clamp(least, most);
+        let pace_ms = observed
+            .settings
+            .loop_wait_s
+            .saturating_mul(1_000)
+            .clamp(least, most);
         let is_known = |known: &SlotWork| work.awaited.is_subset(&known.awaited);
         if !self.known.as_ref().is_some_and(is_known) {
-            self.awaited_since = seen.now;
+            self.awaited_since = observed.now;
         }
-        self.next = seen.now.plus(match work.awaited.is_empty() {
-            true => pace_ms,
-            false => (seen.now.since(self.awaited_since) / 4).clamp(HURRY_MS, pace_ms),
-        });
+        let pause_ms = if work.awaited.is_empty() {
+            pace_ms
+        } else {
+            (observed.now.since(self.awaited_since) / 4).clamp(HURRY_MS, pace_ms)
+        };
+        self.next = observed.now.plus(pause_ms);
         self.known = Some(work.clone());
         self.members.clone_from(&work.slots.keep);
     }
@@ -285,20 +303,21 @@ impl SlotKeeper {
     }
 
     /// The restart that this standby needs to get logical slots, or to get rid of them.
-    pub(super) fn restart(&self, seen: &Observation, wanted: DesiredConfig) -> Option<Operation> {
+    pub(super) fn restart(&self, observed: &Observation, wanted: DesiredConfig) -> Option<Operation> {
         let LogicalSlots {
             missing, stranded, ..
         } = self.logical.clone();
         let (at, pause_ms) = self.last_restart;
         if missing.is_empty() && stranded.is_empty()
-            || seen.state.pause.is_on()
-            || seen.now.since(at) < pause_ms
+            || observed.state.pause.is_on()
+            || observed.now.since(at) < pause_ms
         {
             return None;
         }
-        let missing = match missing.is_empty() {
-            true => None,
-            false => Some((missing, seen.primary_endpoint(true)?)),
+        let missing = if missing.is_empty() {
+            None
+        } else {
+            Some((missing, observed.primary_endpoint(true)?))
         };
         Some(Operation::CopySlots {
             wanted: Box::new(wanted),
@@ -317,12 +336,12 @@ impl SlotKeeper {
 
     /// Whether a logical slot would serve its subscriber after a promotion. The last maintenance may be seconds old, so the
     /// probe must confirm that the copy still exists, and matches the primary's slot.
-    fn is_usable(&self, seen: &Observation, name: &String) -> bool {
+    fn is_usable(&self, observed: &Observation, name: &String) -> bool {
         let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
-        let Some(probe) = seen.probe() else {
+        let Some(probe) = observed.probe() else {
             return was_complete;
         };
-        let original = primary_report(seen).and_then(|report| report.logical_slots.get(name));
+        let original = primary_report(observed).and_then(|report| report.logical_slots.get(name));
         probe.logical_slots.get(name).is_some_and(|copy| {
             let matches = original.is_none_or(|original| *original == copy.definition);
             copy.is_durable && matches && (copy.is_synced || was_complete)
@@ -330,51 +349,54 @@ impl SlotKeeper {
     }
 
     /// Logical slots that would be lost if this standby were promoted now.
-    pub(super) fn lacking(&self, seen: &Observation) -> BTreeSet<String> {
-        let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead(seen)) else {
+    pub(super) fn lacking(&self, observed: &Observation) -> BTreeSet<String> {
+        let Some(probe) = observed
+            .probe()
+            .filter(|probe| probe.in_recovery && may_lead(observed))
+        else {
             return BTreeSet::new();
         };
-        let logical = seen
+        let logical = observed
             .settings
             .slots
             .iter()
             .filter(|(_, slot)| **slot != PermanentSlot::Physical);
         let known = logical.map(|(name, _)| name).chain(probe.synced_slots());
-        let primary = primary_report(seen);
+        let primary = primary_report(observed);
         let is_lost = |name| primary.is_some_and(|report| report.unusable_slots.contains(name));
         known
-            .filter(|name| !self.is_usable(seen, name) && !is_lost(*name))
+            .filter(|name| !self.is_usable(observed, name) && !is_lost(*name))
             .cloned()
             .collect()
     }
 
     /// Permanent logical slots of this standby that would not be complete after its promotion.
-    pub(super) fn incomplete(&self, seen: &Observation) -> Vec<String> {
-        let permanent = permanent(seen, false).into_iter();
+    pub(super) fn incomplete(&self, observed: &Observation) -> Vec<String> {
+        let permanent = permanent(observed, false).into_iter();
         let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
         let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
         // PostgreSQL's own copy is kept even if its last change has not arrived.
-        let copies = seen.probe().map(|probe| &probe.logical_slots);
+        let copies = observed.probe().map(|probe| &probe.logical_slots);
         let is_synced = |name: &String| {
             copies
                 .and_then(|all| all.get(name))
                 .is_some_and(|copy| copy.is_synced && copy.is_durable)
         };
-        names.retain(|name| !self.is_usable(seen, name) && !is_synced(name));
+        names.retain(|name| !self.is_usable(observed, name) && !is_synced(name));
         names
     }
 }
 
 /// The newest report of the present or last primary.
-fn primary_report(seen: &Observation) -> Option<&Report> {
-    let (primary, _) = seen.state.primacy.last()?;
-    let mut reports = seen.answer.digest.iter().map(|seen| &seen.report);
+fn primary_report(observed: &Observation) -> Option<&Report> {
+    let (primary, _) = observed.state.primacy.last()?;
+    let mut reports = observed.answer.digest.iter().map(|aged| &aged.report);
     reports.find(|report| report.member() == primary)
 }
 
 /// On a primary, the definition of each logical slot that can outlast a switchover.
-pub(super) fn definitions(seen: &Observation) -> BTreeMap<String, String> {
-    let primary = seen.probe().filter(|probe| !probe.in_recovery);
+pub(super) fn definitions(observed: &Observation) -> BTreeMap<String, String> {
+    let primary = observed.probe().filter(|probe| !probe.in_recovery);
     let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
     let durable = slots.filter(|(_, slot)| slot.is_durable);
     durable
@@ -383,32 +405,36 @@ pub(super) fn definitions(seen: &Observation) -> BTreeMap<String, String> {
 }
 
 /// Whether this node may become a primary that subscribers use.
-fn may_lead(seen: &Observation) -> bool {
-    seen.state.member(&seen.config.name).is_some_and(is_promotable) && !seen.state.primacy.is_standby()
+fn may_lead(observed: &Observation) -> bool {
+    observed
+        .state
+        .member(&observed.config.name)
+        .is_some_and(is_promotable)
+        && !observed.state.primacy.is_standby()
 }
 
 /// Whether this node always streams from a primary. The tag counts, not the present source: a change between PostgreSQL's copies of
 /// slots and ours costs a restart.
-fn is_direct(seen: &Observation) -> bool {
-    let tags = &seen.config.tags;
-    tags.replicatefrom.is_none() && !tags.nostream && !seen.state.primacy.is_standby()
+fn is_direct(observed: &Observation) -> bool {
+    let tags = &observed.config.tags;
+    tags.replicatefrom.is_none() && !tags.nostream && !observed.state.primacy.is_standby()
 }
 
 /// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
 /// while it has copies, because nothing else advances or drops them.
-pub(super) fn synchronization(seen: &Observation) -> Option<bool> {
-    if !is_direct(seen) {
+pub(super) fn synchronization(observed: &Observation) -> Option<bool> {
+    if !is_direct(observed) {
         return Some(false);
     }
-    let has_copies = seen
+    let has_copies = observed
         .probe()
         .is_some_and(|probe| probe.synced_slots().next().is_some());
-    (has_copies || seen.settings.has_logical_slots() && may_lead(seen)).then_some(true)
+    (has_copies || observed.settings.has_logical_slots() && may_lead(observed)).then_some(true)
 }
 
 /// Where this node's last time as primary ended; `None` if it never was one.
-fn primary_until(seen: &Observation, ledger: &Facts) -> Option<Lsn> {
-    let mut later = seen
+fn primary_until(observed: &Observation, ledger: &LedgerRecord) -> Option<Lsn> {
+    let mut later = observed
         .state
         .timelines
         .iter()
@@ -420,44 +446,46 @@ fn primary_until(seen: &Observation, ledger: &Facts) -> Option<Lsn> {
 }
 
 /// The permanent slots that belong on this server: on a standby only where it may be promoted, and not the one that it uses itself.
-fn permanent(seen: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
-    let me = &seen.config.name;
+fn permanent(observed: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
+    let me = &observed.config.name;
     // Nobody uses the slots of a standby cluster, and nothing would ever advance them.
-    if seen.state.primacy.is_standby() || !is_primary && !may_lead(seen) {
+    if observed.state.primacy.is_standby() || !is_primary && !may_lead(observed) {
         return BTreeMap::new();
     }
     let own = slot_name(me.as_str());
     // What follows by the archive alone, directly or not, tells the primary of no catalog rows that it needs.
-    let source = seen.cascade_source().and_then(|source| seen.state.member(source));
+    let source = observed
+        .cascade_source()
+        .and_then(|source| observed.state.member(source));
     let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.nostream);
-    let mut slots = seen.settings.slots.clone();
+    let mut slots = observed.settings.slots.clone();
     slots.retain(|name, slot| *name != own && !(is_apart && *slot != PermanentSlot::Physical));
     slots
 }
 
 /// Slots that were permanent here and are no longer. Those of members are dropped as such.
 fn dismissed(
-    seen: &Observation,
-    ledger: &Facts,
+    observed: &Observation,
+    ledger: &LedgerRecord,
     permanent: &BTreeMap<String, PermanentSlot>,
     members: &Slots,
 ) -> Vec<String> {
-    if seen.state.pause.is_on() {
+    if observed.state.pause.is_on() {
         return Vec::new();
     }
     let kept: BTreeSet<String> = members.keep.iter().map(|name| slot_name(name.as_str())).collect();
     let is_over = |name: &&String| {
-        !permanent.contains_key(*name) && !kept.contains(*name) && !seen.settings.ignores_slot(name)
+        !permanent.contains_key(*name) && !kept.contains(*name) && !observed.settings.ignores_slot(name)
     };
     ledger.slots.iter().filter(is_over).cloned().collect()
 }
 
-fn positions(seen: &Observation, slots: &Slots) -> Vec<(MemberName, Lsn)> {
-    let timeline = seen.probe().and_then(|probe| probe.timeline);
+fn positions(observed: &Observation, slots: &Slots) -> Vec<(MemberName, Lsn)> {
+    let timeline = observed.probe().and_then(|probe| probe.timeline);
     reached(
         &slots.keep,
         timeline,
-        seen.answer.digest.iter().map(|seen| &seen.report),
+        observed.answer.digest.iter().map(|aged| &aged.report),
     )
 }
 

@@ -2,11 +2,11 @@
 //!
 //! | after | if | remedy | in |
 //! |---|---|---|---|
-//! | 2 s | its source has removed the WAL, or may have | the archive | `restore.rs` |
+//! | 2 s | its source has removed the WAL, or may have | the archive | `restore_command.rs` |
 //! | 3 s | its WAL is not part of the agreed history | a rewind | `postmaster.rs` |
 //! | 5 s | the WAL that it received is damaged | a restart | `wal_check.rs` |
 //! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
-//! | 15 s | | the archive | `restore.rs` |
+//! | 15 s | | the archive | `restore_command.rs` |
 //! | 30 s | it waits for WAL, and nothing outside this server explains that | a restart | here |
 //! | 30 s more | it needs WAL that is removed, or of an earlier timeline | a clone | here |
 
@@ -57,19 +57,25 @@ pub(super) struct Stall {
 
 impl Stall {
     /// Takes in the newest probe, and whether this node fails to connect to the primary.
-    pub(super) fn look(&mut self, seen: &Observation, lacks_link: bool) {
-        let (of, now, probe) = ((seen.guard.postmaster, seen.state.epoch), seen.now, seen.probe());
+    pub(super) fn look(&mut self, observed: &Observation, lacks_link: bool) {
+        let (of, now, probe) = (
+            (observed.guard.postmaster, observed.state.epoch),
+            observed.now,
+            observed.probe(),
+        );
         let (received, replayed) = probe.map_or((None, None), |probe| (probe.received, probe.replayed));
         if std::mem::replace(&mut self.of, of) != of
             || of.0.is_none()
             || probe.is_some_and(|probe| !probe.in_recovery)
         {
-            (self.advanced_at, self.adrift_at, self.fed_at) = (now, now, now);
+            self.advanced_at = now;
+            self.adrift_at = now;
+            self.fed_at = now;
         }
         if !probe.is_some_and(|probe| probe.is_streaming()) {
             self.adrift_at = now;
         }
-        if seen.primary_endpoint(false).is_none() {
+        if observed.primary_endpoint(false).is_none() {
             self.unserved_at = now;
         }
         if lacks_link {
@@ -80,7 +86,7 @@ impl Stall {
         if is_established || (received, replayed) != (self.received, self.replayed) {
             self.advanced_at = now;
         }
-        let written = seen.primary_position(now).map(|(position, _)| position);
+        let written = observed.primary_position(now).map(|(position, _)| position);
         if received != self.received || written <= received.max(replayed) {
             self.fed_at = now;
         }
@@ -88,7 +94,8 @@ impl Stall {
         let is_overdue = |probe: &Probe| probe.is_streaming() || probe.awaits_wal && starved_ms >= STUCK_MS;
         self.is_starved =
             starved_ms >= ESTABLISHED_MS && (self.is_starved || probe.is_some_and(|probe| is_overdue(probe)));
-        (self.received, self.replayed) = (received, replayed);
+        self.received = received;
+        self.replayed = replayed;
     }
 
     /// How long it has neither streamed nor replayed, ms.
@@ -119,7 +126,8 @@ impl Stall {
                 self.was_restarted |= self.served_ms(now) >= UNEXPLAINED_MS
             }
             Operation::Clone { .. } | Operation::Rewind { .. } => {
-                (self.was_restarted, self.stranded_since) = (false, None)
+                self.was_restarted = false;
+                self.stranded_since = None;
             }
             _ => {}
         }
@@ -128,8 +136,9 @@ impl Stall {
 
 impl Core {
     /// Restarts a standby whose stall nothing explains, once.
-    pub(super) fn restart_stalled(&self, seen: &Observation) -> Option<Operation> {
-        let is_due = !self.stall.was_restarted && self.is_unexplained(seen, self.stalled_probe(seen)?);
+    pub(super) fn restart_stalled(&self, observed: &Observation) -> Option<Operation> {
+        let is_due =
+            !self.stall.was_restarted && self.is_unexplained(observed, self.stalled_probe(observed)?);
         let why = format!(
             "it has not streamed for {} s, although the primary accepts its replication connections",
             UNEXPLAINED_MS / 1_000
@@ -138,27 +147,27 @@ impl Core {
     }
 
     /// Gives up a copy that cannot follow the primary, when no other standby is being cloned.
-    pub(super) fn give_up_stranded(&mut self, seen: &Observation) {
+    pub(super) fn give_up_stranded(&mut self, observed: &Observation) {
         if !matches!(self.data.data, Data::Present { .. }) {
             return;
         }
-        let why = self.why_stranded(seen);
+        let why = self.why_stranded(observed);
         let stall = &mut self.stall;
-        if stall.served_ms(seen.now) < STUCK_MS || seen.state.pause.is_on() {
+        if stall.served_ms(observed.now) < STUCK_MS || observed.state.pause.is_on() {
             stall.stranded_since = None;
         }
         let Some(why) = why else { return };
-        let since = *stall.stranded_since.get_or_insert(seen.now);
+        let since = *stall.stranded_since.get_or_insert(observed.now);
         let goes_first = |other: &Report| {
             other.postgres.as_ref().is_some_and(|postgres| {
                 let has_begun = postgres.state != PostgresState::Running;
                 postgres.state == PostgresState::CreatingReplica
-                    || postgres.is_stranded && (has_begun || *other.member() < seen.config.name)
+                    || postgres.is_stranded && (has_begun || *other.member() < observed.config.name)
             })
         };
-        if seen.others().any(goes_first) {
-            stall.stranded_since = Some(seen.now);
-        } else if seen.now.since(since) >= ANNOUNCED_MS.start {
+        if observed.others().any(goes_first) {
+            stall.stranded_since = Some(observed.now);
+        } else if observed.now.since(since) >= ANNOUNCED_MS.start {
             self.actions
                 .warn(format!("this standby cannot continue replication: {why}"));
             self.data.data = Data::Broken(why);
@@ -167,50 +176,54 @@ impl Core {
 
     /// The probe of a standby that may be restarted or replaced for a stall: it has no WAL receiver at the moment, reaches the primary,
     /// and is not kept for an operator.
-    fn stalled_probe<'a>(&self, seen: &'a Observation) -> Option<&'a Probe> {
-        let is_ours =
-            matches!(self.duty, Duty::Follow(_)) && !seen.state.pause.is_on() && !self.hosts_guest(seen);
-        let is_stuck = self.stall.served_ms(seen.now) >= STUCK_MS && self.divergence().is_none();
-        let probe = seen
+    fn stalled_probe<'a>(&self, observed: &'a Observation) -> Option<&'a Probe> {
+        let is_ours = matches!(self.duty, Duty::Follow(_))
+            && !observed.state.pause.is_on()
+            && !self.runs_adopted(observed);
+        let is_stuck = self.stall.served_ms(observed.now) >= STUCK_MS && self.divergence().is_none();
+        let probe = observed
             .probe()
             .filter(|probe| probe.in_recovery && probe.wal_receiver.is_none())?;
-        (is_ours && is_stuck && !self.tests.lacks_link(seen)).then_some(probe)
+        (is_ours && is_stuck && !self.tests.lacks_link(observed)).then_some(probe)
     }
 
     /// Whether replay has long been waiting for WAL although this node and the primary pass their self-tests, and a replication connection
     /// between them works.
-    fn is_unexplained(&self, seen: &Observation, probe: &Probe) -> bool {
+    fn is_unexplained(&self, observed: &Observation, probe: &Probe) -> bool {
         let is_admitted = |primary: &Report| {
-            let measurements = seen.monitoring.measurements.as_ref();
+            let measurements = observed.monitoring.measurements.as_ref();
             let errors = measurements.and_then(|all| all.replication_errors.as_ref());
             errors.is_some_and(|errors| !errors.contains_key(primary.member()))
         };
         let is_sound = |primary: &Report| primary.self_tests.is_some() && primary.problems().next().is_none();
         let stall = &self.stall;
-        stall.served_ms(seen.now).min(seen.now.since(stall.unlinked_at)) >= UNEXPLAINED_MS
+        stall
+            .served_ms(observed.now)
+            .min(observed.now.since(stall.unlinked_at))
+            >= UNEXPLAINED_MS
             && probe.awaits_wal
             && self.tests.results.problems.is_empty()
-            && self.wal_status(seen).is_none()
-            && matches!(seen.upstream(), Upstream::Primary(_))
-            && seen
+            && self.wal_status(observed).is_none()
+            && matches!(observed.upstream(), Upstream::Primary(_))
+            && observed
                 .holder_report()
                 .is_some_and(|(primary, ..)| is_sound(&primary.report) && is_admitted(&primary.report))
     }
 
     /// Why this standby would wait for ever. A removed segment never comes back, so an outdated report only makes it wait longer.
-    fn why_stranded(&self, seen: &Observation) -> Option<String> {
-        let probe = self.stalled_probe(seen)?;
+    fn why_stranded(&self, observed: &Observation) -> Option<String> {
+        let probe = self.stalled_probe(observed)?;
         let has = probe.received.max(probe.replayed)?;
-        let has_tried_all = self.stall.was_restarted && self.is_unexplained(seen, probe);
+        let has_tried_all = self.stall.was_restarted && self.is_unexplained(observed, probe);
         // A standby with delayed replay would seem to need WAL that it already has.
-        let has_no_archive = !probe.restores && !super::wal_check::is_held_up(seen);
+        let has_no_archive = !probe.restores && !super::wal_check::is_held_up(observed);
         // It requests the whole segment in which it continues, and `oldest` is the beginning of a segment.
-        if let Some((holder, oldest)) = seen.primary_oldest().filter(|(_, oldest)| has < *oldest) {
+        if let Some((holder, oldest)) = observed.primary_oldest().filter(|(_, oldest)| has < *oldest) {
             return (has_no_archive || has_tried_all)
                 .then(|| format!("it needs WAL from {has}, but the oldest WAL on {holder} is at {oldest}"));
         }
-        let own = self.postmaster.timeline(seen)?;
-        (has_tried_all && Some(own) < seen.state.timeline() && self.retries.copies == 0).then(|| {
+        let own = self.postmaster.timeline(observed)?;
+        (has_tried_all && Some(own) < observed.state.timeline() && self.retries.copies == 0).then(|| {
             format!("neither the primary nor the archive delivers the WAL of timeline {own} after {has}")
         })
     }

@@ -12,7 +12,7 @@ const DELAYED: &str = "No active replication connections from Patroni members an
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     holder: Option<MemberName>,
-    calm: String,
+    status: String,
     /// The epoch whose end this node has watched without a right to take over.
     watched: Option<Epoch>,
     /// This primary acknowledges nothing before a standby is there.
@@ -20,36 +20,36 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// The messages that have become true; `calm`: what this node does while it has no action to take.
-    pub(super) fn look(&mut self, seen: &Observation, calm: Option<String>) -> Vec<String> {
+    /// The messages that have become true; `status`: what this node does while it has no action to take.
+    pub(super) fn look(&mut self, observed: &Observation, status: Option<String>) -> Vec<String> {
         let mut lines = Vec::new();
-        let me = &seen.config.name;
-        if let Some((holder, _)) = seen.state.primacy.held()
+        let me = &observed.config.name;
+        if let Some((holder, _)) = observed.state.primacy.held()
             && self.holder.as_ref() != Some(holder)
             && let Some(before) = self.holder.replace(holder.clone())
         {
-            let reports = seen.answer.digest.iter().map(|seen| &seen.report);
-            lines.extend(not_me(me, &before, &seen.state, &seen.settings, reports));
+            let reports = observed.answer.digest.iter().map(|aged| &aged.report);
+            lines.extend(not_me(me, &before, &observed.state, &observed.settings, reports));
         }
-        if let Some((_, epoch)) = seen.state.primacy.held()
-            && seen.holder.has_ended
-            && !seen.is_holder()
-            && !seen.state.member(me).is_none_or(is_promotable)
+        if let Some((_, epoch)) = observed.state.primacy.held()
+            && observed.holder.has_ended
+            && !observed.is_holder()
+            && !observed.state.member(me).is_none_or(is_promotable)
             && self.watched.replace(epoch) != Some(epoch)
         {
             lines.push(NOT_ALLOWED.to_owned());
         }
-        if let Some(line) = calm.filter(|line| *line != self.calm) {
+        if let Some(line) = status.filter(|line| *line != self.status) {
             lines.push(line.clone());
-            self.calm = line;
+            self.status = line;
         }
         lines
     }
 
     /// The warning of a strict primary without standbys, when it becomes one.
-    pub(super) fn delays(&mut self, seen: &Observation) -> Option<&'static str> {
-        let settings = &seen.settings;
-        let quorum = seen.state.sync.current().filter(|_| seen.is_holder());
+    pub(super) fn delays(&mut self, observed: &Observation) -> Option<&'static str> {
+        let settings = &observed.settings;
+        let quorum = observed.state.sync.current().filter(|_| observed.is_holder());
         let delays = settings.synchronous_mode_strict
             && settings.synchronous_mode != SyncMode::Off
             && quorum.is_some_and(|quorum| quorum.count == 0 || quorum.is_blocked());

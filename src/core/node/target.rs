@@ -61,7 +61,9 @@ impl TargetStatus {
 
     /// Forgets the inspection after the data directories were exchanged, or may have been.
     pub(super) fn exchanged(&mut self, now: Moment) {
-        (self.found, self.is_current, self.due) = (None, false, now.plus(REST_MS));
+        self.found = None;
+        self.is_current = false;
+        self.due = now.plus(REST_MS);
         self.awaits_start = true;
     }
 
@@ -73,18 +75,20 @@ impl TargetStatus {
         };
         self.due = now.plus(backoff.pause_ms(self.failures));
         self.failures = self.failures.saturating_add(1);
-        (self.is_current, self.progress) = (
-            false,
-            MemberProgress {
-                error: Some(why),
-                ..MemberProgress::default()
-            },
-        );
+        self.is_current = false;
+        self.progress = MemberProgress {
+            error: Some(why),
+            ..MemberProgress::default()
+        };
     }
 
     fn succeed(&mut self, duty: &TargetDuty, outcome: TargetOutcome, now: Moment) {
         let rest_ms = match (outcome, duty) {
-            (TargetOutcome::Found(found), _) => return (self.found, self.is_current) = (Some(found), true),
+            (TargetOutcome::Found(found), _) => {
+                self.found = Some(found);
+                self.is_current = true;
+                return;
+            }
             (TargetOutcome::Stranded, _) => {
                 self.fail(
                     transient!("replication to the upgrade's target instance cannot continue; rebuilding that instance"),
@@ -98,12 +102,15 @@ impl TargetStatus {
                 return;
             }
             (TargetOutcome::Follows(lag), _) => {
-                (self.failures, self.stranded_at, self.due) = (0, None, now.plus(CHECK_MS));
-                return self.progress = MemberProgress {
+                self.failures = 0;
+                self.stranded_at = None;
+                self.due = now.plus(CHECK_MS);
+                self.progress = MemberProgress {
                     lag,
                     is_done: true,
                     ..MemberProgress::default()
                 };
+                return;
             }
             (_, TargetDuty::Checkpoint) => Some(CHECKPOINT_MS),
             (TargetOutcome::Waits, _) | (_, TargetDuty::Stop | TargetDuty::Announce) => Some(CHECK_MS),
@@ -118,23 +125,25 @@ impl TargetStatus {
                     Moment(u64::MAX)
                 };
                 self.is_current = false;
-                return self.progress = MemberProgress {
+                self.progress = MemberProgress {
                     is_done: true,
                     ..MemberProgress::default()
                 };
+                return;
             }
             _ => None,
         };
         self.is_current &= rest_ms.is_some();
-        (self.due, self.progress) = (now.plus(rest_ms.unwrap_or(0)), MemberProgress::default());
+        self.due = now.plus(rest_ms.unwrap_or(0));
+        self.progress = MemberProgress::default();
     }
 }
 
 impl Core {
     /// Starts afresh when the purpose of the target instance has changed. A cleanup is completed first.
-    pub(super) fn watch_target(&mut self, seen: &Observation) {
-        self.target.awaits_start &= seen.guard.postmaster.is_none();
-        let purpose = Purpose::of(&seen.state, &seen.config.name);
+    pub(super) fn watch_target(&mut self, observed: &Observation) {
+        self.target.awaits_start &= observed.guard.postmaster.is_none();
+        let purpose = Purpose::of(&observed.state, &observed.config.name);
         if purpose != self.target.purpose && self.release_target() {
             self.target = TargetStatus {
                 purpose,
@@ -146,22 +155,22 @@ impl Core {
     }
 
     /// Whether the member's own data is superseded, and the target instance may have the agreed data.
-    pub(super) fn may_exchange(&self, seen: &Observation) -> bool {
+    pub(super) fn may_exchange(&self, observed: &Observation) -> bool {
         let is_superseded = self
             .data
             .system_id()
-            .is_some_and(|found| seen.state.is_superseded(found));
-        let has_agreed = seen
+            .is_some_and(|found| observed.state.is_superseded(found));
+        let has_agreed = observed
             .state
             .system_id
             .and_then(|agreed| self.target.has_data_of(agreed));
-        is_superseded && seen.state.upgrade().is_some() && has_agreed != Some(false)
+        is_superseded && observed.state.upgrade().is_some() && has_agreed != Some(false)
     }
 
     /// Aborts the running operation on the target instance, unless that is a cleanup. Returns whether none runs now.
     pub(super) fn release_target(&mut self) -> bool {
         let running = self
-            .under_way
+            .operations
             .auxiliary
             .as_ref()
             .map(|running| &running.operation);
@@ -175,17 +184,19 @@ impl Core {
     }
 
     /// The operation on the target instance that begins now.
-    pub(super) fn next_on_target(&mut self, seen: &Observation) -> Option<Operation> {
+    pub(super) fn next_on_target(&mut self, observed: &Observation) -> Option<Operation> {
         let mut operations = self
-            .under_way
+            .operations
             .main
             .iter()
-            .chain(&self.under_way.checkpoint)
+            .chain(&self.operations.checkpoint)
             .map(|running| &running.operation);
-        let is_used = self.under_way.auxiliary.is_some() || operations.any(uses_target);
-        let is_ready =
-            seen.has_postgres() && self.caught_up && !self.is_leaving() && self.data.data != Data::Unknown;
-        if is_used || !is_ready || seen.now < self.target.due {
+        let is_used = self.operations.auxiliary.is_some() || operations.any(uses_target);
+        let is_ready = observed.has_postgres()
+            && self.caught_up
+            && !self.is_leaving()
+            && self.data.data != Data::Unknown;
+        if is_used || !is_ready || observed.now < self.target.due {
             return None;
         }
         let status = &mut self.target;
@@ -193,13 +204,13 @@ impl Core {
             None => Ok(Some(TargetDuty::Inspect)),
             Some(target) => {
                 let local = Local {
-                    me: &seen.config.name,
-                    serves: self.told.report.serves,
+                    me: &observed.config.name,
+                    serves: self.published.report.serves,
                     system_id: self.data.system_id(),
                     target,
-                    is_stranded: status.stranded_at.is_some_and(|at| seen.now >= at),
+                    is_stranded: status.stranded_at.is_some_and(|at| observed.now >= at),
                 };
-                duty(&seen.state, &local)
+                duty(&observed.state, &local)
             }
         };
         let duty = match decided {
@@ -212,25 +223,27 @@ impl Core {
             }
             Ok(duty) => duty?,
             Err(why) => {
-                self.target_failed(why, false, seen);
+                self.target_failed(why, false, observed);
                 return None;
             }
         };
         if duty.replaces_data() {
-            (status.found, status.stranded_at, status.progress) = Default::default();
+            status.found = None;
+            status.stranded_at = None;
+            status.progress = MemberProgress::default();
         } else if duty == TargetDuty::Stop {
             status.stranded_at = None;
         } else if matches!(duty, TargetDuty::Follow(..)) {
-            status.stranded_at.get_or_insert(seen.now.plus(NO_STREAM_MS));
+            status.stranded_at.get_or_insert(observed.now.plus(NO_STREAM_MS));
         }
-        let (upgrade, settings) = (seen.state.upgrade().cloned(), seen.settings.clone());
-        let primary = seen
+        let (upgrade, settings) = (observed.state.upgrade().cloned(), observed.settings.clone());
+        let primary = observed
             .state
             .primacy
             .holder()
-            .and_then(|name| seen.state.member(name)?.info.postgres.as_ref());
+            .and_then(|name| observed.state.member(name)?.info.postgres.as_ref());
         Some(Operation::Target(Box::new(TargetWork {
-            spaces: primary.map(|at| seen.tablespaces_of(at)).unwrap_or_default(),
+            spaces: primary.map(|at| observed.tablespaces_of(at)).unwrap_or_default(),
             duty,
             upgrade,
             settings,
@@ -238,15 +251,15 @@ impl Core {
     }
 
     /// Applies the result of an operation on the target instance.
-    pub(super) fn settle_target(&mut self, duty: &TargetDuty, done: OperationResult, seen: &Observation) {
+    pub(super) fn finish_target(&mut self, duty: &TargetDuty, done: OperationResult, observed: &Observation) {
         match done {
-            OperationResult::Target(outcome) => self.target.succeed(duty, outcome, seen.now),
+            OperationResult::Target(outcome) => self.target.succeed(duty, outcome, observed.now),
             OperationResult::Failed(Failure::Transient(why))
                 if *duty == TargetDuty::Build && self.target.failed_builds + 1 >= BUILDS =>
             {
-                self.target_failed(permanent!("{why} ({BUILDS} attempts)"), true, seen);
+                self.target_failed(permanent!("{why} ({BUILDS} attempts)"), true, observed);
             }
-            OperationResult::Failed(why) => self.target_failed(why, duty.replaces_data(), seen),
+            OperationResult::Failed(why) => self.target_failed(why, duty.replaces_data(), observed),
             _ => {}
         }
         if *duty == TargetDuty::Build {
@@ -258,23 +271,23 @@ impl Core {
         }
     }
 
-    fn target_failed(&mut self, why: Failure, is_expensive: bool, seen: &Observation) {
+    fn target_failed(&mut self, why: Failure, is_expensive: bool, observed: &Observation) {
         if self.target.progress.error.as_ref() != Some(&why) {
             self.actions.warn(format!("target instance: {why}"));
         }
-        self.target.fail(why, is_expensive, seen.now);
+        self.target.fail(why, is_expensive, observed.now);
     }
 
     /// This node's part in the running upgrade, with the id of that procedure.
-    pub(super) fn upgrade_progress(&self, seen: &Observation) -> Option<(Revision, MemberProgress)> {
-        let (procedure, _) = running(&seen.state).filter(|_| seen.has_postgres())?;
-        let is_current = self.target.purpose == Purpose::of(&seen.state, &seen.config.name);
+    pub(super) fn upgrade_progress(&self, observed: &Observation) -> Option<(Revision, MemberProgress)> {
+        let (procedure, _) = running(&observed.state).filter(|_| observed.has_postgres())?;
+        let is_current = self.target.purpose == Purpose::of(&observed.state, &observed.config.name);
         let progress = if is_current {
             self.target.progress.clone()
         } else {
             MemberProgress::default()
         };
-        let (activity, detail) = seen.server.target_activity.clone();
+        let (activity, detail) = observed.server.target_activity.clone();
         Some((
             procedure.id,
             MemberProgress {

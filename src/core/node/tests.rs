@@ -25,14 +25,14 @@ use std::sync::Arc;
 /// One node under test.
 struct Fixture {
     cluster: Scenario,
-    seen: Observation,
+    observed: Observation,
     core: Core,
-    ledger: Facts,
+    ledger: LedgerRecord,
     disk: Result<(), String>,
     /// The results of the checks whose names begin so; `None` for one that does not end.
     failing: BTreeMap<String, Option<CheckResult>>,
     /// Whether no leader has answered yet.
-    unheard: bool,
+    is_unanswered: bool,
     /// The system identifier of the target instance, zero for none; `None` while its inspection hangs.
     target: Option<u64>,
 }
@@ -57,7 +57,7 @@ impl Fixture {
         let section = config.postgresql.as_ref().unwrap();
         let settings = Arc::new(cluster.settings.clone());
         let effective = Arc::new(config::effective(section, "story", &settings, 15));
-        let seen = Observation {
+        let observed = Observation {
             now: cluster.now,
             wall_ms: cluster.wall_ms,
             remote: None,
@@ -85,17 +85,17 @@ impl Fixture {
             vip: VipStatus::No,
             monitoring: Default::default(),
         };
-        let mut ledger = Facts::default();
+        let mut ledger = LedgerRecord::default();
         (ledger.used, ledger.system_id) = (Epoch(1), Some(7));
         ledger.incarnation = Some(Incarnation(2));
         Self {
-            core: Core::new(5, ledger.clone(), None, &seen),
+            core: Core::new(5, ledger.clone(), None, &observed),
             cluster,
-            seen,
+            observed,
             ledger,
             disk: Ok(()),
             failing: BTreeMap::new(),
-            unheard: false,
+            is_unanswered: false,
             target: Some(0),
         }
     }
@@ -112,46 +112,46 @@ impl Fixture {
                 ("doing", "rewind") => self.ledger.doing = Some(DataOperation::Rewind),
                 ("doing", _) => self.ledger.doing = None,
                 ("used", epoch) => self.ledger.used = Epoch(number(epoch)),
-                ("pledged", ms) => self.ledger.pledged_ms = number(ms),
-                ("guest", _) => self.ledger.guest = true,
+                ("pledged", ms) => self.ledger.failsafe_promise_ms = number(ms),
+                ("guest", _) => self.ledger.is_adopted = true,
                 ("new", _) => self.ledger.is_new = true,
                 _ => panic!("daemon: {key}"),
             }
         }
         self.look();
-        self.core = Core::new(6, self.ledger.clone(), running, &self.seen);
+        self.core = Core::new(6, self.ledger.clone(), running, &self.observed);
     }
 
     fn look(&mut self) {
-        let (cluster, seen) = (&self.cluster, &mut self.seen);
-        if *seen.settings != cluster.settings {
-            seen.settings = Arc::new(cluster.settings.clone());
-            let section = seen.config.postgresql.as_ref().unwrap();
-            seen.effective = Arc::new(config::effective(section, "story", &seen.settings, 15));
+        let (cluster, observed) = (&self.cluster, &mut self.observed);
+        if *observed.settings != cluster.settings {
+            observed.settings = Arc::new(cluster.settings.clone());
+            let section = observed.config.postgresql.as_ref().unwrap();
+            observed.effective = Arc::new(config::effective(section, "story", &observed.settings, 15));
         }
-        seen.now = cluster.now;
-        seen.heartbeat += 1;
-        seen.state = Arc::new(cluster.state.clone());
+        observed.now = cluster.now;
+        observed.heartbeat += 1;
+        observed.state = Arc::new(cluster.state.clone());
         let reports = cluster.heard.values().map(|heard| AgedReport {
             report: heard.report.clone(),
             age_ms: cluster.now.since(heard.at),
         });
-        seen.answer.digest = Arc::new(reports.collect());
-        (seen.answer.at, seen.answer.revision) = (cluster.now, cluster.state.revision);
-        if self.unheard {
-            seen.answer = LeaderAnswer::default();
+        observed.answer.digest = Arc::new(reports.collect());
+        (observed.answer.at, observed.answer.revision) = (cluster.now, cluster.state.revision);
+        if self.is_unanswered {
+            observed.answer = LeaderAnswer::default();
         }
-        seen.probed.at = cluster.now;
-        seen.probed.asked_at = cluster.now;
+        observed.probed.at = cluster.now;
+        observed.probed.asked_at = cluster.now;
     }
 
     fn step(&mut self, event: Event) -> String {
         self.look();
-        let before = self.core.told.report.clone();
+        let before = self.core.published.report.clone();
         let mut events = vec![event];
         let mut text = String::new();
         while let Some(event) = events.pop() {
-            for action in self.core.step(event, &self.seen) {
+            for action in self.core.step(event, &self.observed) {
                 match &action {
                     Action::CheckDisk(_) => events.push(Event::DiskChecked(super::DiskCheck {
                         fault: self.disk.clone().err(),
@@ -183,26 +183,26 @@ impl Fixture {
             }
         }
         writeln!(text, "owes {:?}", self.core.duty).unwrap();
-        let claim = &self.core.told.report.epoch_claim;
+        let claim = &self.core.published.report.epoch_claim;
         if *claim != before.epoch_claim {
             writeln!(text, "says {claim:?}").unwrap();
-            let postgres = self.core.told.report.postgres.as_ref();
+            let postgres = self.core.published.report.postgres.as_ref();
             if let (EpochClaim::Ended { end: None, .. }, Some(redo)) =
                 (claim, postgres.and_then(|postgres| postgres.redo))
             {
                 writeln!(text, "reports redo from {redo}").unwrap();
             }
         }
-        let conditions = self.core.told.report.monitoring.conditions.iter();
+        let conditions = self.core.published.report.monitoring.conditions.iter();
         for condition in conditions.filter(|condition| !before.monitoring.conditions.contains(condition)) {
             writeln!(text, "reports {condition}").unwrap();
         }
-        match (before.pause_request, self.core.told.report.pause_request) {
+        match (before.pause_request, self.core.published.report.pause_request) {
             (None, Some(_)) => text.push_str("requests a pause\n"),
             (Some(_), None) => text.push_str("withdraws the pause request\n"),
             _ => {}
         }
-        if self.core.told.report.serves != before.serves {
+        if self.core.published.report.serves != before.serves {
             writeln!(
                 text,
                 "clients may {}come",
@@ -215,7 +215,7 @@ impl Fixture {
 
     /// Takes a step every 200 ms for so many seconds while all members report, and returns what changes, with its time.
     fn run(&mut self, seconds: u64) -> String {
-        let (mut text, mut owed) = (String::new(), format!("owes {:?}", self.core.duty));
+        let (mut text, mut duty) = (String::new(), format!("owes {:?}", self.core.duty));
         for step in 1..=5 * seconds {
             self.cluster.now = self.cluster.now.plus(200);
             self.cluster
@@ -223,9 +223,10 @@ impl Fixture {
                 .values_mut()
                 .for_each(|heard| heard.at = self.cluster.now);
             for line in self.step(Event::Observe).lines() {
-                let is_new = match line.starts_with("owes ") {
-                    true => std::mem::replace(&mut owed, line.to_owned()) != line,
-                    false => !text.contains(line),
+                let is_new = if line.starts_with("owes ") {
+                    std::mem::replace(&mut duty, line.to_owned()) != line
+                } else {
+                    !text.contains(line)
                 };
                 if is_new {
                     writeln!(text, "{}.{} s: {line}", step / 5, step % 5 * 2).unwrap();
@@ -252,9 +253,9 @@ impl Fixture {
 
     fn action(&mut self, action: &Action) -> String {
         match action {
-            Action::Record(facts) => {
-                let text = difference(&self.ledger, facts);
-                self.ledger = facts.clone();
+            Action::Record(ledger) => {
+                let text = difference(&self.ledger, ledger);
+                self.ledger = ledger.clone();
                 format!("ledger: {text}")
             }
             Action::Arm(epoch) => format!("guard: enforce epoch {epoch}"),
@@ -322,8 +323,8 @@ impl Fixture {
             "lease" => {
                 for (key, value) in words {
                     match key.as_str() {
-                        "epoch" => self.seen.lease.epoch = Epoch(number(value)),
-                        "left" => self.seen.lease.until = self.cluster.now.plus(number(value)),
+                        "epoch" => self.observed.lease.epoch = Epoch(number(value)),
+                        "left" => self.observed.lease.until = self.cluster.now.plus(number(value)),
                         _ => panic!("lease: {key}"),
                     }
                 }
@@ -358,7 +359,7 @@ impl Fixture {
                 section.slot = value("slot").cloned();
                 let restore = value("restore").map(|line| ("restore_command".to_owned(), line.clone()));
                 section.recovery = restore.into_iter().collect();
-                self.seen.remote = Some(Arc::new(RemoteServer {
+                self.observed.remote = Some(Arc::new(RemoteServer {
                     endpoint: section.endpoints().remove(0),
                     system_id: number(value("system").unwrap()),
                     major: value("major").unwrap().parse().unwrap(),
@@ -368,14 +369,14 @@ impl Fixture {
                     history: Vec::new(),
                     cluster: None,
                     rewind: crate::cluster::RewindSource::Ready,
-                    asked_at: self.seen.now,
+                    asked_at: self.observed.now,
                 }));
             }
-            "group" => self.seen.group.expelled = words.first().map(|(_, why)| why.clone()),
+            "group" => self.observed.group.expelled = words.first().map(|(_, why)| why.clone()),
             "pgbouncer" => {
                 for (name, state) in words {
                     let monitoring = match name.as_str() {
-                        "b" => &mut self.seen.monitoring,
+                        "b" => &mut self.observed.monitoring,
                         name => {
                             &mut self
                                 .cluster
@@ -386,13 +387,13 @@ impl Fixture {
                                 .monitoring
                         }
                     };
-                    let request = self.core.told.report.pause_request;
+                    let request = self.core.published.report.pause_request;
                     monitoring.pgbouncer.get_or_insert_default().answered =
                         request.filter(|_| state == "paused");
                 }
             }
             "daemon" => self.restart(words),
-            "answer" => self.unheard = words.iter().any(|(key, _)| key == "none"),
+            "answer" => self.is_unanswered = words.iter().any(|(key, _)| key == "none"),
             "disk" => {
                 let why = words.first().filter(|(key, _)| key == "why");
                 self.disk = why.map_or(Ok(()), |(_, why)| Err(why.clone()));
@@ -414,12 +415,12 @@ impl Fixture {
                     .iter()
                     .filter(|(_, why)| why != "ok")
                     .map(|(name, why)| (name.as_str().into(), why.clone()));
-                Arc::make_mut(self.seen.monitoring.measurements.get_or_insert_default()).replication_errors =
-                    Some(errors.collect());
+                Arc::make_mut(self.observed.monitoring.measurements.get_or_insert_default())
+                    .replication_errors = Some(errors.collect());
             }
             "successor" => {
                 let others = words.iter().map(|(name, _)| (name.as_str().into(), None));
-                self.seen.answer.standing = Some(crate::cluster::LeaderStatus {
+                self.observed.answer.standing = Some(crate::cluster::LeaderStatus {
                     candidates: others.collect(),
                     ..crate::cluster::LeaderStatus::default()
                 });
@@ -430,7 +431,7 @@ impl Fixture {
     }
 
     fn server(&mut self, key: &str, value: &str) {
-        let (guard, probed) = (&mut self.seen.guard, &mut self.seen.probed);
+        let (guard, probed) = (&mut self.observed.guard, &mut self.observed.probed);
         match key {
             "down" => {
                 (guard.postmaster, guard.clean) = (None, true);
@@ -471,8 +472,8 @@ impl Fixture {
                     _ => Exit::Code(value.parse().unwrap()),
                 })
             }
-            "conninfo" => self.seen.server.conninfo = value.to_owned(),
-            "unwatched" => self.seen.server.unwatched = Some(value.to_owned()),
+            "conninfo" => self.observed.server.conninfo = value.to_owned(),
+            "unwatched" => self.observed.server.unwatched = Some(value.to_owned()),
             "stopping" => probed.status = Some(ServerStatus::Stopping),
             "silent" => {
                 let since = Moment(self.cluster.now.0 - number(value));
@@ -582,7 +583,7 @@ fn described(operation: &Operation) -> String {
     }
 }
 
-fn difference(before: &Facts, after: &Facts) -> String {
+fn difference(before: &LedgerRecord, after: &LedgerRecord) -> String {
     let mut changes = Vec::new();
     let mut note = |differs: bool, text: String| changes.extend(differs.then_some(text));
     note(before.used != after.used, format!("epoch {} is used", after.used));
@@ -599,14 +600,20 @@ fn difference(before: &Facts, after: &Facts) -> String {
         format!("reached {:?}", after.reached),
     );
     note(before.doing != after.doing, format!("doing {:?}", after.doing));
-    note(before.guest != after.guest, format!("adopted: {}", after.guest));
+    note(
+        before.is_adopted != after.is_adopted,
+        format!("adopted: {}", after.is_adopted),
+    );
     note(
         before.system_id != after.system_id,
         "the system identifier".to_owned(),
     );
     note(
-        before.pledged_ms != after.pledged_ms,
-        format!("promised to take over from nobody for {} ms", after.pledged_ms),
+        before.failsafe_promise_ms != after.failsafe_promise_ms,
+        format!(
+            "promised to take over from nobody for {} ms",
+            after.failsafe_promise_ms
+        ),
     );
     note(
         before.exchanging != after.exchanging,
@@ -620,12 +627,15 @@ fn difference(before: &Facts, after: &Facts) -> String {
         before.upstream_id != after.upstream_id,
         format!("upstream {:?}", after.upstream_id),
     );
-    note(before.kept != after.kept, format!("{:?} was there", after.kept));
+    note(
+        before.failsafe_position != after.failsafe_position,
+        format!("{:?} was there", after.failsafe_position),
+    );
     note(before.is_new != after.is_new, format!("new: {}", after.is_new));
     changes.join(", ")
 }
 
-fn order(words: &[(String, String)]) -> NodeRequest {
+fn request(words: &[(String, String)]) -> NodeRequest {
     match words.first().map(|(key, _)| key.as_str()) {
         Some("restart") => NodeRequest::Restart {
             request: "{}".to_owned(),
@@ -648,28 +658,28 @@ fn order(words: &[(String, String)]) -> NodeRequest {
 }
 
 fn transcript(script: &str) -> String {
-    let mut bench = Fixture::new();
+    let mut fixture = Fixture::new();
     let mut text = String::new();
     for line in script.lines().filter(|line| !line.starts_with('|')) {
         writeln!(text, "{line}").unwrap();
         let line = line.split_once('#').map_or(line, |(line, _)| line).trim();
         let (subject, rest) = line.split_once(": ").unwrap_or((line, ""));
         let given = words(rest);
-        if bench.apply(subject, &given) {
+        if fixture.apply(subject, &given) {
             continue;
         }
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let found = match verb {
-            "step" => bench.step(Event::Observe),
-            "run" => bench.run(number(rest)),
-            "unarmed" => bench.step(Event::ArmFailed(Epoch(number(rest)))),
-            "stop" => bench.step(Event::Stop),
-            "order" => bench.step(Event::Request(order(&words(rest)), 1)),
+            "step" => fixture.step(Event::Observe),
+            "run" => fixture.run(number(rest)),
+            "unarmed" => fixture.step(Event::ArmFailed(Epoch(number(rest)))),
+            "stop" => fixture.step(Event::Stop),
+            "order" => fixture.step(Event::Request(request(&words(rest)), 1)),
             "done" | "started" | "promoted" | "promised" | "read" | "found" | "failed" | "not-promoted" => {
-                bench.end(verb, &words(rest))
+                fixture.end(verb, &words(rest))
             }
             _ => {
-                assert_eq!(bench.cluster.apply_line(line), None, "unknown: {line}");
+                assert_eq!(fixture.cluster.apply_line(line), None, "unknown: {line}");
                 continue;
             }
         };
@@ -693,11 +703,11 @@ fn scenarios() {
 
 #[test]
 fn no_two_copies_have_the_same_identity() {
-    let mut bench = Fixture::new();
+    let mut fixture = Fixture::new();
     let mut copies = std::collections::BTreeSet::new();
     for _ in 0..1_000 {
-        bench.seen.now = bench.seen.now.plus(1);
-        assert!(copies.insert(bench.core.new_copy(&bench.seen)));
+        fixture.observed.now = fixture.observed.now.plus(1);
+        assert!(copies.insert(fixture.core.new_copy(&fixture.observed)));
     }
 }
 
@@ -713,11 +723,14 @@ fn the_duty_rule_table_matches_the_recorded_one() {
 
 #[test]
 fn the_report_names_a_rule_only_if_it_is_an_exception() {
-    let mut bench = Fixture::new();
-    bench.unheard = true;
-    bench.step(Event::Observe);
-    assert_eq!(bench.core.told.report.duty_rule.as_deref(), Some("catching-up"));
-    bench.unheard = false;
-    bench.step(Event::Observe);
-    assert_eq!(bench.core.told.report.duty_rule, None);
+    let mut fixture = Fixture::new();
+    fixture.is_unanswered = true;
+    fixture.step(Event::Observe);
+    assert_eq!(
+        fixture.core.published.report.duty_rule.as_deref(),
+        Some("catching-up")
+    );
+    fixture.is_unanswered = false;
+    fixture.step(Event::Observe);
+    assert_eq!(fixture.core.published.report.duty_rule, None);
 }

@@ -54,8 +54,8 @@ impl WalWatch {
     }
 
     /// Takes in the position of a primary on this node.
-    pub(super) fn note_location(&mut self, seen: &Observation) {
-        if let Some(probe) = seen.guard.postmaster.and(seen.probe())
+    pub(super) fn note_location(&mut self, observed: &Observation) {
+        if let Some(probe) = observed.guard.postmaster.and(observed.probe())
             && !probe.in_recovery
         {
             self.last_location = probe.location.or(self.last_location);
@@ -63,12 +63,14 @@ impl WalWatch {
     }
 
     /// Takes in the primary's newest report; returns whether `own` is certainly beyond the end of its WAL.
-    fn is_ahead(&mut self, own: Option<WalEnd>, seen: &Observation) -> bool {
+    fn is_ahead(&mut self, own: Option<WalEnd>, observed: &Observation) -> bool {
         let before = self.ahead.take();
-        self.ahead = seen.holder_report().and_then(|(primary, _, epoch)| {
-            let own = own.filter(|own| Some(own.timeline) == seen.state.timeline())?.lsn;
+        self.ahead = observed.holder_report().and_then(|(primary, _, epoch)| {
+            let own = own
+                .filter(|own| Some(own.timeline) == observed.state.timeline())?
+                .lsn;
             let (postgres, last) = (primary.report.postgres.as_ref()?, primary.report.sent_at);
-            let counts = view::serves(&primary.report, epoch) && seen.state.is_confirmed();
+            let counts = view::serves(&primary.report, epoch) && observed.state.is_confirmed();
             (counts && postgres.said_ms <= SAMPLE_MS && postgres.location? < own).then_some(())?;
             let before = before.filter(|before| before.own == own && before.last <= last);
             Some(Ahead {
@@ -86,55 +88,55 @@ impl WalWatch {
 impl Core {
     /// Called when the daemon has caught up with the leader. If an epoch was assigned to this node before, the decision rested on
     /// WAL that this daemon has not seen, and an old ledger does not show that the epoch was used. So the leader decides again.
-    pub(super) fn give_up_earlier_epoch(&mut self, seen: &Observation) {
-        let state = &seen.state;
+    pub(super) fn give_up_earlier_epoch(&mut self, observed: &Observation) {
+        let state = &observed.state;
         let is_same_data = state.system_id.is_some() && self.wal.started_with == state.system_id;
         if let Some((_, epoch)) = state.primacy.last()
-            && seen.was_primary()
+            && observed.was_primary()
             && is_same_data
             && state.is_confirmed()
             && !state.primacy.is_standby()
         {
-            self.record(|facts| facts.used = facts.used.max(epoch));
+            self.record(|ledger| ledger.used = ledger.used.max(epoch));
         }
     }
 
     /// Takes in the recorded status of this copy, and the progress of its replay.
-    pub(super) fn watch_wal(&mut self, seen: &Observation) {
-        let is_down = self.process(seen) == Process::Down;
+    pub(super) fn watch_wal(&mut self, observed: &Observation) {
+        let is_down = self.process(observed) == Process::Down;
         let was_away =
             self.data.unavailable.is_some() || matches!(self.data.data, Data::Absent | Data::Broken(_));
         if self.role.is_verified_primary() && !is_down {
             self.wal.saw_primary = true;
-        } else if is_down && (was_away || seen.state.pause.is_on() && self.requests.again.is_none()) {
+        } else if is_down && (was_away || observed.state.pause.is_on() && self.requests.restart.is_none()) {
             self.wal.saw_primary = false;
         }
-        if !self.caught_up || self.data.system_id() != seen.state.system_id {
+        if !self.caught_up || self.data.system_id() != observed.state.system_id {
             return;
         }
-        let probe = seen.probe().filter(|probe| probe.in_recovery && !is_down);
+        let probe = observed.probe().filter(|probe| probe.in_recovery && !is_down);
         let replayed = probe.and_then(|probe| probe.replayed);
         let own = match probe.and_then(|probe| probe.timeline).zip(replayed) {
             Some((timeline, lsn)) => Some(WalEnd { timeline, lsn }),
-            None => self.wal_end(seen),
+            None => self.wal_end(observed),
         };
-        let is_reconnected = matches!(self.wal_status(seen), Some(WalStatus::Reconnected(_)));
-        let (since, had) = self.wal.reconnected.unwrap_or((seen.now, None));
-        let newer = probe.filter(|_| seen.probed.at > since);
-        let on_disk = self.wal_end(seen).map(|end| end.lsn);
+        let is_reconnected = matches!(self.wal_status(observed), Some(WalStatus::Reconnected(_)));
+        let (since, had) = self.wal.reconnected.unwrap_or((observed.now, None));
+        let newer = probe.filter(|_| observed.probed.at > since);
+        let on_disk = self.wal_end(observed).map(|end| end.lsn);
         let had = had.or(newer.and_then(|probe| probe.received.max(replayed).max(on_disk)));
         self.wal.reconnected = is_reconnected.then_some((since, had));
         // A copy on a foreign timeline of the same number is replaced like any other.
-        let is_ahead = self.wal.is_ahead(own, seen) && !matches!(self.duty, Duty::Clone(..));
-        let diverged = match self.wal_status(seen) {
-            Some(WalStatus::Lost { reached, .. }) => return self.withdraw_lost(reached, seen),
+        let is_ahead = self.wal.is_ahead(own, observed) && !matches!(self.duty, Duty::Clone(..));
+        let diverged = match self.wal_status(observed) {
+            Some(WalStatus::Lost { reached, .. }) => return self.withdraw_lost(reached, observed),
             Some(WalStatus::Diverged(_)) => true,
             // After a restart it would replay the primary's WAL over pages of its own, and notice nothing.
             Some(WalStatus::Reconnected(_)) if is_down => true,
-            Some(WalStatus::Reconnected(_)) => is_ahead || self.is_stalled(seen) && !is_held_up(seen),
+            Some(WalStatus::Reconnected(_)) => is_ahead || self.is_stalled(observed) && !is_held_up(observed),
             Some(WalStatus::Unchecked(_)) | None => is_ahead,
         };
-        if diverged && !self.copy.is_diverged && !self.hosts_guest(seen) {
+        if diverged && !self.copy.is_diverged && !self.runs_adopted(observed) {
             self.copy.is_diverged = true;
             if is_reconnected && is_down {
                 self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so the data directory \
@@ -150,9 +152,9 @@ impl Core {
 
     /// Treats data that ends before `reached` like missing data: it is not started, promises nothing, and is replaced once
     /// another member is primary.
-    fn withdraw_lost(&mut self, reached: WalEnd, seen: &Observation) {
-        let lost = self.wal_end(seen).filter(|end| *end < reached);
-        if let Some(end) = lost.filter(|_| self.under_way.is_idle()) {
+    fn withdraw_lost(&mut self, reached: WalEnd, observed: &Observation) {
+        let lost = self.wal_end(observed).filter(|end| *end < reached);
+        if let Some(end) = lost.filter(|_| self.operations.is_idle()) {
             let why = format!(
                 "it has lost WAL: the WAL ends at {} on timeline {}, but previously reached {} on timeline {}",
                 end.lsn, end.timeline, reached.lsn, reached.timeline
@@ -174,14 +176,14 @@ impl Core {
     }
 
     /// Leaves a stopped copy as it is until the leader has compared its WAL.
-    pub(super) fn await_wal_check(&self, seen: &Observation, agreed: &Duty) -> Option<Duty> {
-        let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
+    pub(super) fn await_wal_check(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
+        let is_unchecked = matches!(self.wal_status(observed), Some(WalStatus::Unchecked(_)));
         // Data from before a major upgrade cannot be compared.
-        let is_comparable = self.data.system_id() == seen.state.system_id;
-        let is_down = self.process(seen) == Process::Down;
+        let is_comparable = self.data.system_id() == observed.state.system_id;
+        let is_down = self.process(observed) == Process::Down;
         let why =
             "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence";
-        (is_unchecked && is_comparable && uses_data(agreed) && is_down && self.wal_end(seen).is_some())
+        (is_unchecked && is_comparable && uses_data(agreed) && is_down && self.wal_end(observed).is_some())
             .then(|| Duty::Wait(why.to_owned()))
     }
 
@@ -191,55 +193,57 @@ impl Core {
     }
 
     /// The end of the last whole record on disk, if it was read and no WAL was received or written since.
-    pub(super) fn wal_end(&self, seen: &Observation) -> Option<WalEnd> {
+    pub(super) fn wal_end(&self, observed: &Observation) -> Option<WalEnd> {
         let Data::Present { end, .. } = self.data.data else {
             return None;
         };
-        match self.process(seen) {
+        match self.process(observed) {
             _ if self.role.epoch().is_some() => None,
             Process::Down => end,
             Process::Ending => None,
             // A primary's own WAL is not trusted while a server runs on it.
-            Process::Up(_) if seen.was_primary() && seen.state.is_confirmed() => None,
+            Process::Up(_) if observed.was_primary() && observed.state.is_confirmed() => None,
             Process::Up(_) => {
                 let (end, received) = self.data.last_read?;
-                let now = seen.probe().and_then(|probe| probe.received.max(probe.replayed));
+                let now = observed
+                    .probe()
+                    .and_then(|probe| probe.received.max(probe.replayed));
                 (now <= received.max(Some(end.lsn))).then_some(end)
             }
         }
     }
 
     /// Whether this reconnected standby has replayed WAL that it received from the present primary.
-    pub(super) fn continues_replay(&self, seen: &Observation) -> bool {
+    pub(super) fn continues_replay(&self, observed: &Observation) -> bool {
         let had = self.wal.reconnected.and_then(|(_, had)| had);
-        had.is_some() && seen.probe().is_some_and(|probe| probe.replayed > had)
+        had.is_some() && observed.probe().is_some_and(|probe| probe.replayed > had)
     }
 
     /// Whether the end of the WAL is about to be known.
-    pub(super) fn is_reading_wal(&self, seen: &Observation) -> bool {
+    pub(super) fn is_reading_wal(&self, observed: &Observation) -> bool {
         match self.data.data {
             Data::Unknown => self.data.unavailable.is_none(),
             Data::Present { end: None, .. } => {
-                self.process(seen) == Process::Down && self.retries.unreadable == 0
+                self.process(observed) == Process::Down && self.retries.unreadable == 0
             }
             _ => false,
         }
     }
 
     /// Reads the WAL of a running standby: if it has received more than the stopped primary has, or its replay is stalled.
-    pub(super) fn read_received_wal(&self, seen: &Observation) -> Option<Operation> {
-        let probe = seen.probe().filter(|probe| probe.received > probe.replayed)?;
-        let primary = seen
+    pub(super) fn read_received_wal(&self, observed: &Observation) -> Option<Operation> {
+        let probe = observed.probe().filter(|probe| probe.received > probe.replayed)?;
+        let primary = observed
             .holder_report()
             .and_then(|(primary, ..)| primary.report.postgres.as_ref()?.wal_end);
         let is_beyond =
-            primary.is_some_and(|end| probe.received > Some(end.lsn) && seen.state.is_confirmed());
+            primary.is_some_and(|end| probe.received > Some(end.lsn) && observed.state.is_confirmed());
         let is_due = matches!(self.duty, Duty::Follow(_))
-            && self.process(seen) != Process::Down
-            && !seen.is_holder()
-            && (is_beyond || self.is_stalled(seen))
-            && self.wal_end(seen).is_none()
-            && self.retries.may(Kind::ReadEnd, seen.now);
+            && self.process(observed) != Process::Down
+            && !observed.is_holder()
+            && (is_beyond || self.is_stalled(observed))
+            && self.wal_end(observed).is_none()
+            && self.retries.may(Kind::ReadEnd, observed.now);
         is_due.then_some(Operation::ReadEnd {
             near: probe.replayed,
             received: probe.received,
@@ -248,16 +252,18 @@ impl Core {
     }
 
     /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
-    pub(super) fn fetch_wal_again(&self, seen: &Observation) -> Option<Operation> {
-        let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
-        let replayed = seen.probe()?.replayed.filter(|_| is_due)?;
+    pub(super) fn fetch_wal_again(&self, observed: &Observation) -> Option<Operation> {
+        let is_due = self.cannot_replay(observed)
+            && self.wal_status(observed).is_none()
+            && !observed.state.pause.is_on();
+        let replayed = observed.probe()?.replayed.filter(|_| is_due)?;
         let why = format!("the WAL that it received after {replayed} is damaged and will be fetched again");
         Some(Operation::Stop(Stop::Standby { why: Some(why) }))
     }
 
     /// What tells the WAL that only this copy has from the cluster's.
-    pub(super) fn cluster_history(&self, seen: &Observation) -> ClusterHistory {
-        if let Some(upstream) = seen.followed_cluster().and(seen.remote()) {
+    pub(super) fn cluster_history(&self, observed: &Observation) -> ClusterHistory {
+        if let Some(upstream) = observed.followed_cluster().and(observed.remote()) {
             let first = upstream
                 .history
                 .first()
@@ -269,8 +275,8 @@ impl Core {
             };
         }
         // Timelines that a restore has replaced are no part of it.
-        let mut next = seen.state.timeline();
-        let ancestors = seen.state.timelines.iter().rev().filter(|promotion| {
+        let mut next = observed.state.timeline();
+        let ancestors = observed.state.timelines.iter().rev().filter(|promotion| {
             let is_ancestor = next == Some(promotion.timeline);
             next = if is_ancestor { Some(promotion.parent) } else { next };
             is_ancestor
@@ -282,9 +288,9 @@ impl Core {
             switch: promotion.switch,
         });
         ClusterHistory {
-            first: seen.state.first,
+            first: observed.state.first,
             forks: forks.collect(),
-            diverged_at: match self.wal_status(seen) {
+            diverged_at: match self.wal_status(observed) {
                 Some(
                     WalStatus::Diverged(Some(end)) | WalStatus::Unchecked(end) | WalStatus::Reconnected(end),
                 ) => Some(end.lsn),
@@ -294,32 +300,32 @@ impl Core {
     }
 
     /// The recorded status of this copy.
-    pub(super) fn wal_status(&self, seen: &Observation) -> Option<WalStatus> {
-        let (name, ledger) = (&seen.config.name, &self.ledger);
+    pub(super) fn wal_status(&self, observed: &Observation) -> Option<WalStatus> {
+        let (name, ledger) = (&observed.config.name, &self.ledger);
         // The new incarnation of data that was found may not be registered yet.
-        let inherited = seen
+        let inherited = observed
             .state
             .wal_checks
             .get(name)
             .filter(|check| ledger.found_data && check.protects_data());
-        let own = seen.state.wal_status(name, ledger.incarnation);
+        let own = observed.state.wal_status(name, ledger.incarnation);
         own.or(inherited.map(|check| check.status))
     }
 
     /// Whether the standby neither streams nor replays what it has received.
-    fn is_stalled(&self, seen: &Observation) -> bool {
-        let waits = seen
+    fn is_stalled(&self, observed: &Observation) -> bool {
+        let waits = observed
             .probe()
             .is_some_and(|probe| !probe.is_streaming() && probe.received > probe.replayed);
-        waits && self.stall.served_ms(seen.now) >= STUCK_MS
+        waits && self.stall.served_ms(observed.now) >= STUCK_MS
     }
 
     /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
-    fn cannot_replay(&self, seen: &Observation) -> bool {
+    fn cannot_replay(&self, observed: &Observation) -> bool {
         let readable = self
-            .wal_end(seen)
-            .zip(seen.probe().and_then(|probe| probe.replayed));
-        self.is_stalled(seen)
+            .wal_end(observed)
+            .zip(observed.probe().and_then(|probe| probe.replayed));
+        self.is_stalled(observed)
             && self.data.is_damaged
             && readable.is_some_and(|(end, replayed)| end.lsn <= replayed)
     }
@@ -334,10 +340,13 @@ fn uses_data(duty: &Duty) -> bool {
 }
 
 /// Whether replay waits because of a pause, a delay or a query.
-pub(super) fn is_held_up(seen: &Observation) -> bool {
-    let delays = seen.effective.recovery.contains_key("recovery_min_apply_delay");
+pub(super) fn is_held_up(observed: &Observation) -> bool {
+    let delays = observed
+        .effective
+        .recovery
+        .contains_key("recovery_min_apply_delay");
     delays
-        || seen
+        || observed
             .probe()
             .is_some_and(|probe| probe.replay_paused || probe.replay_conflict)
 }

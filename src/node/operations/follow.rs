@@ -27,7 +27,7 @@ pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<O
         .as_ref()
         .is_some_and(|cluster| cluster.role == ClusterRole::Demoted)
         && wanted
-            .elsewhere
+            .standby_cluster
             .as_ref()
             .is_some_and(|upstream| upstream.host.is_none())
         && let Err(why) = ops.postgres.wal().archive_final_segment().await
