@@ -2,6 +2,7 @@
 
 use super::Input;
 use matriarch_base::clock;
+use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{
     ClusterRequest, Failure, Lsn, Moment, RepositoryStatus, ResultCode, Timeline, WalFile, transient,
 };
@@ -18,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 /// The first pause while something is wrong or undecided; it doubles up to [`PAUSE`].
 const RETRY: Duration = Duration::from_secs(2);
 /// The first and the longest wait before a backup or a test that has failed is repeated, ms.
-const REPEAT_MS: (u64, u64) = (60_000, 6 * 3_600_000);
+const REPEAT: Backoff = Backoff::new(60_000, 6 * 3_600_000);
 
 /// What is kept between two readings.
 #[derive(Default)]
@@ -195,7 +196,7 @@ impl Survey {
         let has_failed = input.state.backups.test_failure.is_some();
         if !std::mem::replace(&mut self.has_failed, has_failed) && has_failed {
             self.requested
-                .get_or_insert((TEST_REASON, 0, clock::now().plus(REPEAT_MS.0)));
+                .get_or_insert((TEST_REASON, 0, clock::now().plus(REPEAT.first_ms)));
         }
         let newest = catalog.backups.last().map(|backup| backup.label.clone());
         if std::mem::replace(&mut self.newest, newest.clone()) != newest
@@ -215,11 +216,7 @@ impl Survey {
         let result = orders.ask(ClusterRequest::Backup(request)).await;
         if result.procedure.is_some() || result.status == ResultCode::Done {
             tracing::info!("started a procedure because {reason}");
-            self.requested = Some((
-                reason,
-                repeats,
-                clock::now().plus((REPEAT_MS.0 << repeats.min(16)).min(REPEAT_MS.1)),
-            ));
+            self.requested = Some((reason, repeats, clock::now().plus(REPEAT.pause_ms(repeats))));
         } else {
             self.is_pending = true;
         }
