@@ -284,6 +284,7 @@ pub(super) fn resolve_link(path: &Path) -> PathBuf {
     let mut place: PathBuf = path.components().collect();
     for _ in 0..MOST_LINKS {
         let Ok(target) = fs::read_link(&place) else { break };
+        let target: PathBuf = target.components().collect();
         place = place
             .parent()
             .map_or_else(|| target.clone(), |dir| dir.join(&target));

@@ -59,6 +59,12 @@ impl Program {
         }
     }
 
+    /// Lets a long program be idle for this much longer.
+    pub(super) fn waiting_up_to(mut self, wait: Duration) -> Self {
+        self.deadline += wait;
+        self
+    }
+
     /// Adds an argument.
     pub(super) fn arg(mut self, arg: impl Into<OsString>) -> Self {
         self.args.push(arg.into());
@@ -117,14 +123,16 @@ impl Program {
 
     /// The error of a program that has exceeded its deadline.
     fn late(&self) -> PostgresError {
-        let what = if self.is_long {
-            format!("{} made no progress, and", self.name)
-        } else {
-            self.name.to_owned()
-        };
+        let seconds = self.deadline.as_secs();
+        if self.is_long {
+            return Self::failed(
+                self.name,
+                format!("it was stopped after {seconds} s without progress"),
+            );
+        }
         PostgresError::Late {
-            what,
-            seconds: self.deadline.as_secs(),
+            what: self.name.to_owned(),
+            seconds,
         }
     }
 
@@ -391,7 +399,7 @@ mod tests {
             .await;
         let why = ended.map(drop).unwrap_err().to_string();
         assert_eq!(output, "worked");
-        assert_eq!(why, "postgres made no progress, and timed out after 2 s");
+        assert_eq!(why, "postgres failed: it was stopped after 2 s without progress");
     }
 
     #[test]

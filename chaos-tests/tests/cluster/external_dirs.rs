@@ -182,5 +182,5 @@ async fn data_that_is_kept_in_a_mount_point_is_shown_and_survives_a_rejoin() {
     cluster.nodes[2].start();
     cluster.await_streaming(2, RETURN_S).await;
     assert!(std::fs::read_to_string(kept.join("rows")).is_ok_and(|found| found == rows));
-    assert!(cluster.nodes[2].log().contains("could remove files of"));
+    assert!(cluster.nodes[2].log().contains("could delete files of"));
 }

@@ -90,7 +90,7 @@ codes! {
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
     ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung";
     DiskFailing "disk-failing" Writes Warning "check that disk and the kernel log of the member; for the primary, `matriarch explain` shows why it has not been replaced";
-    ClientLinkDown "client-link-down" Writes Warning "check the cable and the switch port of that interface";
+    ClientLinkDown "client-link-down" Writes Warning "check the cable, the switch port, the VLAN and the firewall of the virtual IP's interface";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";

@@ -27,6 +27,13 @@ pub(super) async fn copy(
     if from.repository.is_some() && !ops.settings.has_replica_methods() {
         methods.insert(0, (REPOSITORY.to_owned(), None));
     }
+    if from.at.is_some() && methods.iter().any(|(_, command)| command.is_some()) {
+        let dirs = ops.postgres.data_dirs();
+        if let Err(why) = blocking(move || dirs.require_nothing_kept_within()).await {
+            tracing::warn!("custom replica method {why}");
+            methods.retain(|(_, command)| command.is_none());
+        }
+    }
     // Before the copy, so that the slot retains the WAL that follows it.
     if let (Some(at), Some(slot)) = (&from.at, &from.slot) {
         create_slot(ops, at, slot, from.system_id).await;

@@ -157,6 +157,7 @@ impl Repository {
             new_data.unstage(&data, &layout).await?;
             return Err(why);
         }
+        new_data.sync(&data).await?;
         Ok(self
             .postgres
             .blocking(move |postgres| adjust(postgres, &data).and_then(|()| new_data.complete()))

@@ -8,7 +8,11 @@ use crate::sql::conninfo::Remote;
 use crate::{NewData, PostgresError, Tablespace, UpgradeData, files};
 use matriarch_core::cluster::Endpoint;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::sync::watch;
+
+/// The longest wait for a checkpoint that an operator wants spread: the maximum of `checkpoint_timeout`.
+const SPREAD_CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
 
 impl NewData {
     /// Copies into `<data_dir>.matriarch-new` and renames it when complete. Where the data directory cannot be renamed, the
@@ -29,8 +33,20 @@ impl NewData {
             None => spaces.to_vec(),
         };
         let (target, layout) = self.stage(&spaces).await?;
+        let is_spread = layout
+            .options
+            .iter()
+            .any(|option| option == "--checkpoint=spread");
+        let checkpoint = if is_spread {
+            SPREAD_CHECKPOINT
+        } else {
+            Duration::ZERO
+        };
         let program = || {
-            let program = Program::long("pg_basebackup").arg("-D").arg(&target);
+            let program = Program::long("pg_basebackup")
+                .waiting_up_to(checkpoint)
+                .arg("-D")
+                .arg(&target);
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
                 .args([

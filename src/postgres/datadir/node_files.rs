@@ -5,12 +5,13 @@
 //! server cannot be read, and because files that a connection string or the node file names need the same. Any other unknown file may be
 //! the data of an extension, and must come from the source.
 
+use super::external_dirs::WAL;
 use super::side_dirs::own_entries;
 use crate::{Postgres, PostgresError, files};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// The file in the Raft directory that has them meanwhile, so that they also survive a restart of the daemon.
@@ -53,13 +54,15 @@ impl NodeFiles {
         if files::try_exists(&self.store)? {
             return Ok(());
         }
-        let root = self.postgres.setup().real_data_dir();
+        let mut root = self.postgres.setup().real_data_dir();
+        if own_entries(&root)?.is_empty() {
+            root = self.postgres.old_data().newest()?.unwrap_or(root);
+        }
         let mut found = Entries::new();
-        for name in own_entries(&root)? {
+        for name in own_entries(&root)?.into_iter().filter(|name| name != WAL) {
             let is_data = ["base", "global"].contains(&name.as_str()) || name.starts_with("pg_");
-            if name == "pg_log" || !is_data || root.join(&name).is_file() {
-                collect(&root, Path::new(&name), DEPTH, &mut found);
-            }
+            let depth = if is_data || name == "log" { 0 } else { DEPTH };
+            collect(&root, Path::new(&name), depth, &mut found);
         }
         if found.is_empty() {
             return Ok(());
@@ -68,40 +71,50 @@ impl NodeFiles {
             .map_err(PostgresError::file("write the file", &self.store))
     }
 
-    /// Puts them back, and removes the store. Does nothing while the data directory has no database cluster.
+    /// Puts them back, and removes the store. Does nothing while the data directory has no database cluster. An entry that cannot be
+    /// restored is logged and skipped: another clone would not help.
     pub fn restore(&self) -> Result<(), PostgresError> {
-        let (root, owner) = (self.postgres.setup().real_data_dir(), self.postgres.owner());
-        let entries: Entries =
-            match fs::read(&self.store).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-                Err(why) if why.kind() == ErrorKind::NotFound => return Ok(()),
-                read => read.map_err(PostgresError::file("read the file", &self.store))?,
-            };
-        if !files::try_exists(&root.join("PG_VERSION"))? {
+        let root = self.postgres.setup().real_data_dir();
+        if !files::try_exists(&self.store)? || !files::try_exists(&root.join("PG_VERSION"))? {
             return Ok(());
         }
+        let bytes = fs::read(&self.store).map_err(PostgresError::file("read the file", &self.store))?;
+        let entries: Entries = serde_json::from_slice(&bytes).unwrap_or_else(|why| {
+            let store = self.store.display();
+            tracing::error!("{store} is damaged: {why}. Hint: install this node's certificates in the data directory again");
+            Entries::new()
+        });
         for (name, entry) in entries {
-            let path = root.join(&name);
-            let is_dir = fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_dir());
-            if is_dir || read_entry(&path).is_ok_and(|found| found.as_ref() == Some(&entry)) {
-                continue;
+            let shown = name.display();
+            match self.put_back(&root.join(&name), entry) {
+                Ok(false) => {}
+                Ok(true) => tracing::info!("restored this node's own {shown} in the data directory"),
+                Err(why) => tracing::error!(
+                    "could not restore this node's own {shown}: {why}. Hint: install it again"
+                ),
             }
-            if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
-                files::make_private_dir(parent, owner)?;
-            }
-            match entry {
-                Entry::File(bytes) => files::replace(&path, bytes, owner)?,
-                Entry::Link(target) => {
-                    files::remove_file(&path)?;
-                    files::link(&target, &path)?;
-                    files::sync_parent(&path)?;
-                }
-            }
-            tracing::info!(
-                "restored this node's own {} in the data directory",
-                name.display()
-            );
         }
         self.forget()
+    }
+
+    /// Returns whether it has changed anything. A directory of the source stays.
+    fn put_back(&self, path: &Path, entry: Entry) -> Result<bool, PostgresError> {
+        let is_dir = fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
+        if is_dir || read_entry(path).is_ok_and(|found| found.as_ref() == Some(&entry)) {
+            return Ok(false);
+        }
+        if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
+            files::make_private_dir(parent, self.postgres.owner())?;
+        }
+        match entry {
+            Entry::File(bytes) => files::replace(path, bytes, self.postgres.owner())?,
+            Entry::Link(target) => {
+                files::remove_file(path)?;
+                files::link(&target, path)?;
+                files::sync_parent(path)?;
+            }
+        }
+        Ok(true)
     }
 
     /// Removes the store. A server that starts uses the files that are there, so older ones must never replace them.
@@ -116,8 +129,7 @@ fn collect(root: &Path, name: &Path, depth: usize, found: &mut Entries) {
     let path = root.join(name);
     if path.is_dir() && !path.is_symlink() {
         let names = files::names(&path).ok().flatten().unwrap_or_default();
-        let is_log = name == Path::new("log") || name == Path::new("pg_log");
-        if depth > 0 && names.len() <= MOST_ENTRIES && !is_log {
+        if depth > 0 && names.len() <= MOST_ENTRIES {
             names
                 .iter()
                 .for_each(|entry| collect(root, &name.join(entry), depth - 1, found));

@@ -252,6 +252,8 @@ impl DataDirs {
             let names = match files::names(parent) {
                 // Nothing is created in a parent that is not writable.
                 Err(_) if is_fixed && Some(parent) == self.main.parent() => continue,
+                // An operator's directory that is unavailable must not block the removal of the other copies.
+                Err(_) if Some(parent) == copy_dir && Some(parent) != self.main.parent() => continue,
                 Err(PostgresError::File { source, .. }) if source.kind() == ErrorKind::NotADirectory => {
                     continue;
                 }
@@ -286,8 +288,8 @@ impl DataDirs {
         for dir in self.list(None)? {
             if matches!(dir.purpose, Purpose::Kept(_)) && !dir.is_apart()? {
                 return Err(PostgresError::Misconfigured(format!(
-                    "it could remove files of {}, which may have the only copy of some commits. Hint: when you no longer need that \
-                     directory, remove it",
+                    "not started, because it could delete files of {}, which may have the only copy of some commits. Hint: when you \
+                     no longer need that directory, remove it",
                     dir.path.display()
                 )));
             }
@@ -353,7 +355,8 @@ impl SideDir {
 
     /// Whether it lies outside of the node's data directory, tablespaces and WAL directory.
     pub fn is_apart(&self) -> Result<bool, PostgresError> {
-        Ok(!self.is_inside() && self.parts()?.is_empty())
+        // A link also counts if a rewind has removed its target.
+        Ok(!self.is_inside() && self.parts()?.is_empty() && external_dirs(&self.data())?.is_empty())
     }
 
     /// Removes its parts.
@@ -541,10 +544,21 @@ mod tests {
         std::os::unix::fs::symlink(&part, beside.join("pg_wal")).unwrap();
         dirs.require_nothing_kept_within().unwrap_err();
 
+        fs::remove_dir(part).unwrap();
+        assert!(!dirs.place(Purpose::Kept(1)).is_apart().unwrap());
+
         fs::remove_dir_all(beside).unwrap();
         fs::create_dir_all(dirs.inside(Purpose::Kept(2))).unwrap();
         let why = dirs.require_nothing_kept_within().unwrap_err().to_string();
         assert!(why.contains("pg/pgsql_tmp.kept-2"), "{why}");
+    }
+
+    #[test]
+    fn a_slash_at_the_end_of_a_link_does_not_put_a_directory_inside() {
+        let top = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("disk/", top.path().join("pg")).unwrap();
+        let dirs = DataDirs::new(&top.path().join("pg"), "main", "a");
+        assert_eq!(dirs.place(Purpose::Target).path(), top.path().join("disk.second"));
     }
 
     #[test]
