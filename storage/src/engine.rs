@@ -52,8 +52,13 @@ pub(crate) fn open(log: &Path, options: &Options) -> Result<(sled::Db, File), St
     let file = File::options().write(true).open(&path);
     let file = file.map_err(|error| StorageError::io(&path, "open the Raft log", &error))?;
     // sled syncs neither the small files it writes while opening nor any directory entry.
-    files::sync_files(log)?;
+    files::sync_files(log).inspect_err(|_| abandon(&db))?;
     Ok((db, file))
+}
+
+/// Keeps sled open until the process exits, after its disk has failed. When it closes, it syncs its file, and panics if that fails.
+pub(crate) fn abandon(db: &sled::Db) {
+    std::mem::forget(db.clone());
 }
 
 /// Removes the snapshot of its page table that sled was writing when it was killed. It would read that file in place of the previous,
@@ -129,8 +134,11 @@ fn inspect(dir: &Path, copy: &Path, database: &Path, options: &Options) -> Resul
         .cache_capacity(options.cache_bytes)
         .flush_every_ms(None);
     let failed = |error: &sled::Error| match error {
-        // A full disk is no damage, and no reason to give the store up.
-        sled::Error::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+        // A disk that is full or refuses the copy is no damage, and no reason to give the store up.
+        sled::Error::Io(error)
+            if error.kind() == std::io::ErrorKind::StorageFull
+                || error.raw_os_error() == Some(nix::libc::EIO) =>
+        {
             StorageError::io(copy, "write a temporary copy of the Raft log", error)
         }
         _ => StorageError::corrupt(

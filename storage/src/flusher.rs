@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use crate::log::Done;
 use crate::progress::Progress;
 use crate::sled_wakeup::WakeupThread;
-use crate::{Reserve, StorageError};
+use crate::{Reserve, StorageError, engine};
 
 /// Capacity of the request queue. Further callers block, so a slow disk slows down its writers.
 const QUEUE: usize = 1024;
@@ -122,11 +122,14 @@ fn run(mut disk: Disk, requests: &Receiver<Request>, failed: &OnceLock<StorageEr
             done(refused.map_or_else(|| outcome.clone(), Err));
         }
     }
-    if failed.get().is_none() {
-        // Syncs what `put_lazy` wrote since the last sync.
-        if let Err(error) = disk.sync_watched() {
-            tracing::error!(%error, "could not sync the Raft store while closing it");
-        }
+    // Syncs what `put_lazy` wrote since the last sync.
+    if failed.get().is_none()
+        && let Err(error) = disk.sync_watched()
+    {
+        fail(failed, &error);
+    }
+    if failed.get().is_some() {
+        engine::abandon(&disk.db);
     }
 }
 

@@ -87,7 +87,7 @@ impl Store {
         let nudge = WakeupThread::start(meta.clone(), &path)?;
         let progress = Progress::open(dir, meta)?;
         let snapshots = Snapshots::open(&dir.join("snapshots"), Reserve::of(dir))?;
-        files::sync_dir(dir)?;
+        files::sync_dir(dir).inspect_err(|_| engine::abandon(&db))?;
         let flusher = Flusher::start(Disk {
             db,
             file,
