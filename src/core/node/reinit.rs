@@ -104,7 +104,6 @@ impl Core {
         let is_whole = self.ledger.doing.is_none() && self.operations.is_idle();
         if self.reinit.is_pending && is_whole && !has_source(observed) {
             self.reinit = ReinitRequest {
-                from_leader: self.reinit.from_leader,
                 keeps_old: self.reinit.keeps_old,
                 ..ReinitRequest::recorded(&self.ledger)
             };
