@@ -458,3 +458,23 @@ fn a_request_at_a_proxy_that_cannot_reach_the_primary_gets_an_error() {
         }
     });
 }
+
+/// The storage engine panics if a sync fails while it is closed.
+#[test]
+fn a_daemon_whose_syncs_fail_exits_with_an_error_and_does_not_abort() {
+    in_testbed(
+        Options::default(),
+        "failed syncs",
+        Some(Tool::Preload),
+        async |testbed| {
+            testbed.grow().await.unwrap();
+            for node in 0..3 {
+                let injected = Fault::SyncDaemon.inject(testbed, 3 * node as u64).await.unwrap();
+                let status = testbed.cluster.nodes[node].await_exit().await;
+                assert_eq!(status.code(), Some(1), "{status}");
+                injected.heal(testbed).await;
+                testbed.await_health(HEALTH_S).await.unwrap();
+            }
+        },
+    );
+}
