@@ -506,11 +506,11 @@ fn configure(
             .entry(name.to_owned())
             .or_insert_with(|| value.to_owned());
     }
-    files::replace(&data.join("postgresql.conf"), &syntax::lines(&settings), owner)?;
+    files::replace(&data.join("postgresql.conf"), syntax::lines(&settings), owner)?;
     let superuser = &postgres.setup().superuser.username;
     files::replace(
         &dir.path().join("pg_hba.conf"),
-        &format!("local all all trust\nhost all \"{superuser}\" samehost md5\n"),
+        format!("local all all trust\nhost all \"{superuser}\" samehost md5\n"),
         owner,
     )?;
     for name in ["postgresql.auto.conf", "pg_ident.conf", "recovery.signal"] {

@@ -133,7 +133,7 @@ impl PgData {
             let text = serde_json::json!({ "scope": self.postgres.setup().scope, "system_id": system_id });
             files::replace(
                 &self.postgres.data_dir().join(MARKER),
-                &format!("{text}\n"),
+                format!("{text}\n"),
                 self.postgres.owner(),
             )?;
         }

@@ -343,7 +343,7 @@ impl UpgradeData {
         files::remove_file(&second.data_dir().join("postmaster.pid"))?;
         files::replace(
             &second.data_dir().join(RETIRED_AT),
-            &clock::wall_ms().to_string(),
+            clock::wall_ms().to_string(),
             second.owner(),
         )?;
         self.remove_retired(u64::MAX)?;

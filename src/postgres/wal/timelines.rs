@@ -63,7 +63,7 @@ impl Wal {
                 last.split_once('\t').map_or("", |(_, rest)| rest)
             );
             lines.push(&own);
-            files::replace(&path, &lines.join("\n"), self.postgres.owner())?;
+            files::replace(&path, lines.join("\n"), self.postgres.owner())?;
         }
         Ok(Some(Fork {
             timeline,
