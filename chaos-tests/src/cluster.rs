@@ -403,7 +403,11 @@ impl TestCluster {
     /// The node where the Raft group is led, as any node says.
     pub async fn raft_leader(&self) -> Option<usize> {
         for node in &self.nodes {
-            if let Some(leader) = node.rest.explain("/raft/leader").await {
+            let Some(leader) = node.rest.explain("/raft/leader").await else {
+                continue;
+            };
+            // A former leader whose disk hangs cannot record its successor, and only knows that it no longer leads.
+            if leader != node.name || node.rest.explain("/raft/leading").await.as_deref() == Some("true") {
                 return self.nodes.iter().position(|other| other.name == leader);
             }
         }
