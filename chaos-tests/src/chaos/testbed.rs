@@ -409,7 +409,8 @@ pub fn in_testbed_with(
     work: impl AsyncFnOnce(&mut Testbed) + Send,
 ) {
     let body = || {
-        let mut testbed = match Testbed::enter(profile, options, &[]) {
+        let wanted = tool.filter(|tool| *tool == Tool::Preload);
+        let mut testbed = match Testbed::enter(profile, options, wanted.as_slice()) {
             Ok(testbed) => testbed,
             Err(why) => {
                 crate::skipped!("{name}: {why}");
