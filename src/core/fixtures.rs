@@ -263,6 +263,7 @@ fn measurements() -> Measurements {
         networks: None,
         vip_unreachable_on: None,
         set_aside: Vec::new(),
+        suspended: Vec::new(),
         shared_settings: Default::default(),
         outdated: Vec::new(),
         installed_majors: None,

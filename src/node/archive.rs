@@ -1,28 +1,24 @@
 //! The task that keeps the WAL archive complete. It runs beside the node loop, which never waits for it, and leaves every
 //! decision to [`ArchiveKeeper`].
 
+use super::periodic::{Change, Check, Periodic};
 use super::postgres_ops::PostgresOps;
 use matriarch_base::clock;
-use matriarch_base::task::OwnedTask;
-use matriarch_core::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
+use matriarch_core::cluster::{AgedReport, ArchiveReport, Endpoint, Failure, Lsn, MemberName, Report, State};
 use matriarch_core::decide::archive::{ArchiveKeeper, Store};
 use matriarch_core::decide::view;
 use matriarch_core::node::Observation;
 use matriarch_postgres::{Archiver, PostgresError};
-use matriarch_watch::{Awaited, Latest};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
-/// Pause between two rounds.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Pause between two rounds, ms.
+const PAUSE_MS: u64 = 1_000;
 /// The file in the Raft directory that holds the last report. Without it, more files are checked after a promotion.
 const FILE: &str = "archive.json";
 
 /// What a round works with.
-#[derive(Clone)]
 struct Input {
     ops: PostgresOps,
     postmaster: i32,
@@ -41,98 +37,114 @@ pub(super) struct ArchiveStatus {
 
 /// The handle of the task; dropping it ends the task.
 pub(super) struct ArchiveTask {
-    input: watch::Sender<Option<Input>>,
-    status: watch::Receiver<ArchiveStatus>,
-    _task: OwnedTask,
+    rounds: Periodic<Rounds>,
+    /// The last report, which remains valid while no server runs.
+    report: Option<ArchiveReport>,
 }
 
 impl ArchiveTask {
     /// Starts the task; `dir` is the Raft directory.
     pub(super) fn start(runtime: &Handle, dir: &Path) -> Self {
-        let (input, inputs) = watch::channel(None);
-        let (publish, status) = watch::channel(ArchiveStatus::default());
-        let task = runtime.spawn(run(inputs, publish, dir.join(FILE).into()));
+        let rounds = Rounds {
+            file: dir.join(FILE).into(),
+            keeper: None,
+            archiver: None,
+            archives: true,
+            failures: 0,
+            status: ArchiveStatus::default(),
+        };
         Self {
-            input,
-            status,
-            _task: task.into(),
+            rounds: Periodic::start(runtime, rounds),
+            report: None,
         }
     }
 
-    /// Passes on what the node loop has seen and reported. The task works only on a running server of this cluster.
-    pub(super) fn show(&self, ops: Option<&PostgresOps>, seen: &Observation, report: &Arc<Report>) {
+    /// Passes on what the node loop has observed and reported. The task works only on a running server of this cluster.
+    pub(super) fn update(&mut self, ops: Option<&PostgresOps>, seen: &Observation, report: &Arc<Report>) {
         let is_ours = seen
             .probe()
             .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);
         let running = ops.zip(seen.guard.postmaster).filter(|_| is_ours);
-        self.input.send_if_modified(|input| {
-            let before = input.as_ref().map(|input| input.postmaster);
-            *input = running.map(|(ops, postmaster)| Input {
-                ops: ops.clone(),
-                postmaster,
-                state: seen.state.clone(),
-                report: report.clone(),
-                digest: seen.answer.digest.clone(),
-            });
-            before != running.map(|(_, postmaster)| postmaster)
+        let input = running.map(|(ops, postmaster)| Input {
+            ops: ops.clone(),
+            postmaster,
+            state: seen.state.clone(),
+            report: report.clone(),
+            digest: seen.answer.digest.clone(),
         });
+        self.rounds.update(input.map(Arc::new), seen.now);
+        if let Some(status) = self.rounds.value() {
+            self.report = status.report;
+        }
     }
 
     /// The result of the last round.
     pub(super) fn status(&self) -> ArchiveStatus {
-        self.status.latest()
+        self.rounds.value().cloned().unwrap_or_else(|| ArchiveStatus {
+            report: self.report,
+            warnings: Vec::from_iter(self.rounds.error().map(ToString::to_string)),
+        })
     }
 }
 
-async fn run(
-    mut inputs: watch::Receiver<Option<Input>>,
-    publish: watch::Sender<ArchiveStatus>,
+/// What is kept between two rounds.
+struct Rounds {
     file: Arc<Path>,
-) {
-    let path = file.clone();
-    let saved = tokio::task::spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok());
-    let mut keeper = ArchiveKeeper::new(saved.await.ok().flatten().unwrap_or_default());
-    loop {
-        let (Some(first), current) = (inputs.latest_and_update(), inputs.clone()) else {
-            publish.send_modify(|status| status.warnings.clear());
-            match inputs.changed().await {
-                Ok(()) => continue,
-                Err(_) => return,
-            }
-        };
-        let archiver = Archiver::new(first.ops.postgres.clone(), first.ops.session.clone());
-        // A round is cancelled when its server ends: the data directory may be rewound or replaced next.
-        tokio::select! {
-            () = rounds(&mut keeper, archiver, &current, &publish, &file) => {}
-            changed = inputs.changed() => if changed.is_err() { return },
-        }
-    }
+    /// `None` until the file has been read.
+    keeper: Option<ArchiveKeeper>,
+    archiver: Option<Archiver>,
+    /// The server is not known to have `archive_mode = off`.
+    archives: bool,
+    /// Consecutive rounds that have failed.
+    failures: u32,
+    status: ArchiveStatus,
 }
 
-/// Works on one postmaster; never returns.
-async fn rounds(
-    keeper: &mut ArchiveKeeper,
-    mut archiver: Archiver,
-    inputs: &watch::Receiver<Option<Input>>,
-    publish: &watch::Sender<ArchiveStatus>,
-    file: &Arc<Path>,
-) {
-    let (mut archives, mut failures) = (true, 0_u32);
-    loop {
-        tokio::time::sleep(PAUSE).await;
-        let Some(input) = inputs.latest() else { continue };
-        let before = publish.latest();
-        // `archive_mode` changes only with a restart.
-        let outcome = match archiver.is_on {
-            true => round(keeper, &mut archiver, &input).await,
-            false if input.report.serves => archiver.hold(false).await.map(|()| None),
-            false => continue,
+impl Check for Rounds {
+    type Input = Input;
+    type Value = ArchiveStatus;
+    const SUBJECT: &str = "the WAL archive";
+    const DEADLINE_MS: u64 = 900_000;
+    const DELAY_MS: u64 = PAUSE_MS;
+
+    /// A round is canceled when its server ends: the data directory may be rewound or replaced next.
+    fn compare(before: &Input, now: &Input) -> Change {
+        Change::of_subject(before.postmaster, now.postmaster)
+    }
+
+    fn reset(&mut self) {
+        self.archiver = None;
+        self.archives = true;
+        self.failures = 0;
+        self.status.warnings.clear();
+    }
+
+    fn pause_ms(&self) -> u64 {
+        PAUSE_MS
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<ArchiveStatus, Failure> {
+        let keeper = match &mut self.keeper {
+            Some(keeper) => keeper,
+            empty => empty.insert(load(self.file.clone()).await),
         };
-        archives = outcome.as_ref().map_or(archives, Option::is_some);
-        failures = if outcome.is_ok() {
+        let archiver = self
+            .archiver
+            .get_or_insert_with(|| Archiver::new(input.ops.postgres.clone(), input.ops.session.clone()));
+        // `archive_mode` changes only with a restart.
+        let outcome = if archiver.is_on {
+            round(keeper, archiver, input).await
+        } else if input.report.serves {
+            archiver.hold(false).await.map(|()| None)
+        } else {
+            return Ok(self.status.clone());
+        };
+        let before = self.status.clone();
+        self.archives = outcome.as_ref().map_or(self.archives, Option::is_some);
+        self.failures = if outcome.is_ok() {
             0
         } else {
-            failures.saturating_add(1)
+            self.failures.saturating_add(1)
         };
         let warnings = match outcome {
             Ok(Some(warnings)) => warnings,
@@ -142,7 +154,7 @@ async fn rounds(
             }
             // The server is stopping.
             Err(PostgresError::Unreachable { .. }) => before.warnings.clone(),
-            Err(why) if failures > 2 && archives => {
+            Err(why) if self.failures > 2 && self.archives => {
                 vec![format!("could not keep the WAL archive complete: {why}")]
             }
             Err(_) => before.warnings.clone(),
@@ -153,15 +165,21 @@ async fn rounds(
         {
             tracing::warn!("{warning}");
         }
-        let report = archives.then(|| keeper.report());
-        publish.send_replace(ArchiveStatus { report, warnings });
+        let report = self.archives.then(|| keeper.report());
+        self.status = ArchiveStatus { report, warnings };
         if report != before.report {
-            let file = file.clone();
+            let file = self.file.clone();
             if let Ok(Err(why)) = tokio::task::spawn_blocking(move || save(&file, report)).await {
                 tracing::debug!("could not write {FILE}: {why}");
             }
         }
+        Ok(self.status.clone())
     }
+}
+
+async fn load(file: Arc<Path>) -> ArchiveKeeper {
+    let saved = tokio::task::spawn_blocking(move || serde_json::from_slice(&std::fs::read(file).ok()?).ok());
+    ArchiveKeeper::new(saved.await.ok().flatten().unwrap_or_default())
 }
 
 /// Not synchronized to disk: an older report, or none, only causes more lookups.

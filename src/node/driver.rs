@@ -433,7 +433,7 @@ impl Driver {
             conditions,
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
-            measurements: self.monitor.latest(guard.postmaster, now),
+            measurements: None,
             proxy_reaches_primary: parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
             pgbouncer: parts.pgbouncer.latest().summary(),
             repository: self.backups.status(&parts.config),
@@ -444,7 +444,7 @@ impl Driver {
                 .map(|vip| (vip.address, parts.hold.latest() == Hold::Here)),
         };
         let running = self.jobs[0].as_ref();
-        Observation {
+        let mut observed = Observation {
             now,
             wall_ms: clock::wall_ms(),
             config: parts.config.clone(),
@@ -473,7 +473,9 @@ impl Driver {
             vip: vip_status(parts, now),
             monitoring,
             state,
-        }
+        };
+        observed.monitoring.measurements = self.monitor.update(ops, parts.proxy_pid.latest(), &observed);
+        observed
     }
 
     async fn carry_out(&mut self, action: Action, seen: &Observation) -> Result<Outcome, NodeError> {
@@ -631,11 +633,9 @@ impl Driver {
             parts.held_lease.passed(seen.now);
         }
         parts.report.send_replace(report.clone());
-        self.archive.show(parts.ops.as_ref(), seen, &report);
+        self.archive.update(parts.ops.as_ref(), seen, &report);
         self.backups
-            .show(parts.ops.as_ref(), seen, &report, self.monitor.generation());
-        self.monitor
-            .show(parts.ops.as_ref(), parts.proxy_pid.latest(), seen);
+            .update(parts.ops.as_ref(), seen, &report, self.monitor.generation());
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }

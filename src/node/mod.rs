@@ -33,6 +33,7 @@ mod local_settings;
 pub mod machine;
 mod monitor;
 mod operations;
+mod periodic;
 mod postgres_ops;
 mod probe;
 mod reachability;

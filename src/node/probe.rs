@@ -7,6 +7,7 @@
 //! never be answered, and the server would count as hung.
 
 use matriarch_base::clock;
+use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{Moment, Settings, Timeline};
 use matriarch_core::node::Probed;
 use matriarch_guard::GuardState;
@@ -19,9 +20,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 /// Interval of checks while a server starts: clients wait for its first answer. If it accepts connections but answers
-/// nothing, the interval doubles up to `LONGEST`.
-const STARTING: Duration = Duration::from_millis(20);
-const LONGEST: Duration = Duration::from_secs(1);
+/// nothing, the interval doubles.
+const STARTING: Backoff = Backoff::new(20, 1_000);
 /// Time after which an answer is late.
 const LATE: Duration = Duration::from_secs(1);
 /// Time after which a probe is given up and repeated.
@@ -105,7 +105,8 @@ pub async fn run(
     settings: watch::Receiver<Arc<Settings>>,
     publish: Arc<watch::Sender<Probed>>,
 ) {
-    let (mut asked_at, mut pause) = (Moment(0), STARTING);
+    let mut asked_at = Moment(0);
+    let mut pause_ms = STARTING.first_ms;
     let mut log_in_at = Moment(0);
     let mut asking = None;
     let mut files = Files::default();
@@ -139,13 +140,13 @@ pub async fn run(
             match tokio::time::timeout(LATE, asked.as_mut()).await {
                 Ok(answer) => {
                     asking = None;
-                    pause = (2 * pause).min(LONGEST);
+                    pause_ms = STARTING.next_ms(pause_ms);
                     answer.inspect_err(|why| tracing::debug!("probe: {why}")).ok()
                 }
                 Err(_) => None,
             }
         } else {
-            pause = STARTING;
+            pause_ms = STARTING.first_ms;
             None
         };
         if let Some(probe) = answer
@@ -170,7 +171,7 @@ pub async fn run(
         };
         let answered = next.failing_since.is_none();
         if answered {
-            pause = STARTING;
+            pause_ms = STARTING.first_ms;
         }
         if answered && now >= log_in_at {
             log_in_at = now.plus(LOG_IN_EVERY_MS);
@@ -196,7 +197,7 @@ pub async fn run(
                 let taken_ms = clock::now().since(asked_at);
                 Duration::from_millis(settings.latest().report_interval_ms.saturating_sub(taken_ms))
             }
-            false => pause,
+            false => Duration::from_millis(pause_ms),
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

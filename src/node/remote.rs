@@ -1,6 +1,7 @@
 //! Polls other clusters: a standby leader the one that it follows, and a primary those that could be promoted in its place.
 
 use matriarch_base::clock;
+use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{
     ClusterInfo, ClusterRole, Endpoint, PostgresReport, Report, RewindSource, Settings, State, Survey,
 };
@@ -13,12 +14,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Interval of the polls after a change; it doubles while nothing changes.
-const FIRST_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest interval of the polls.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval on a primary from which all known clusters stream. The end of a stream causes a poll.
-const QUIET_INTERVAL: Duration = Duration::from_secs(8);
+/// Interval of the polls; it doubles while nothing changes.
+const INTERVAL: Backoff = Backoff::new(500, 2_000);
+/// The same on a primary from which all known clusters stream. The end of a stream causes a poll.
+const QUIET_INTERVAL: Backoff = Backoff::new(INTERVAL.first_ms, 8_000);
+/// The shortest interval, ms. A stream that cannot continue begins and ends many times a second.
+const SHORTEST_MS: u64 = INTERVAL.first_ms / 2;
 /// Once a server of a cluster has answered, the others get this long, and twice the time that it took, ms.
 const GRACE_MS: u64 = 1_000;
 
@@ -50,7 +51,8 @@ impl RemotePoller {
 
     /// Never returns.
     async fn poll_in_epoch(&self) {
-        let (mut interval, mut reports) = (FIRST_INTERVAL, self.report.clone());
+        let mut interval_ms = 0;
+        let mut reports = self.report.clone();
         loop {
             let (state, report) = (self.state.latest(), reports.latest());
             let postgres = self
@@ -87,19 +89,15 @@ impl RemotePoller {
             if *self.survey.latest() != survey {
                 self.survey.send_replace(Arc::new(survey));
             }
-            interval = interval.min(if is_quiet {
-                QUIET_INTERVAL
-            } else {
-                LONGEST_INTERVAL
-            });
-            // A stream that cannot continue begins and ends many times a second.
-            tokio::time::sleep(FIRST_INTERVAL / 2).await;
+            let backoff = if is_quiet { QUIET_INTERVAL } else { INTERVAL };
+            interval_ms = backoff.next_ms(interval_ms);
+            tokio::time::sleep(Duration::from_millis(SHORTEST_MS)).await;
             let has_changed =
                 |now: &Arc<Report>| streams(&report) && !streams(now) || followers(&report) != followers(now);
-            interval = tokio::select! {
-                () = tokio::time::sleep(interval - FIRST_INTERVAL / 2) => interval * 2,
-                Ok(_) = reports.when(has_changed) => FIRST_INTERVAL,
-            };
+            tokio::select! {
+                () = tokio::time::sleep(Duration::from_millis(interval_ms - SHORTEST_MS)) => {}
+                Ok(_) = reports.when(has_changed) => interval_ms = 0,
+            }
         }
     }
 

@@ -86,6 +86,7 @@ pub use server::progress::Progress;
 pub use server::run_dirs::RUN_DIRS;
 pub use server::shared_memory::{free_below as free_memory_below, retain_memory};
 pub use server::start_log::StartLog;
+pub use server::suspended::SuspendedProcess;
 pub use server::wal_senders::Streams;
 pub use setup::{Login, ServerConf, Setup};
 pub use slots::members::Slots;

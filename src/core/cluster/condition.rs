@@ -140,6 +140,7 @@ codes! {
     SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer needed";
     DiskSpaceLow "disk-space-low" Resources Warning "free or add space; never remove files from pg_wal";
     DiskSlow "disk-slow" Resources Warning "check the load and the health of that disk, and any limit on its IOPS";
+    ProcessSuspended "process-suspended" Resources Warning "run `kill -CONT PID` on that member, or detach the debugger";
     ConnectionsLow "connections-low" Resources Warning "close idle sessions, or raise the limit";
     XidAge "xid-age" Resources Warning "end old transactions, drop unused slots, and run VACUUM";
     CertificateExpiring "certificate-expiring" Resources Warning "replace the certificate";

@@ -82,6 +82,9 @@ pub struct Measurements {
     /// The data directories that it keeps besides its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<SetAside>,
+    /// The suspended processes of its server, such as `checkpointer (PID 4711)`; a few at most.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub suspended: Vec<String>,
 }
 
 /// A data directory that a node keeps besides its own.

@@ -60,6 +60,13 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         );
         found.push(Condition::new(Code::BinaryOutdated, text));
     }
+    if let Some(all) = all.filter(|all| !all.suspended.is_empty()) {
+        let text = format!(
+            "these PostgreSQL processes are suspended: {}",
+            list(&all.suspended)
+        );
+        found.push(Condition::new(Code::ProcessSuspended, text));
+    }
     if let Some(collation) = evidence.facts.state.collation_mismatches.get(report.member()) {
         let text = format!(
             "collation {collation} sorts differently than on the primary, so this member is not promoted automatically"

@@ -2,6 +2,7 @@
 
 use super::Input;
 use crate::node::disk;
+use crate::node::periodic::Check;
 use matriarch_base::clock;
 use matriarch_core::cluster::{
     Failure, Lsn, MemberProgress, RecoveryTarget, RestoreMode, RestorePlan, RestoredCopy, Revision,
@@ -13,13 +14,14 @@ use matriarch_core::procedure::backup::duty::{CopyOrder, Job};
 use matriarch_core::procedure::backup::schedule::retention;
 use matriarch_postgres::{BackupCopy, CopyDir, Repository, Stanza};
 use matriarch_watch::Latest;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// The pause before an error is reported. If a failover has caused it, the job is void by then and is repeated.
 const SETTLE: Duration = Duration::from_secs(2);
-/// The pause before a side copy is started again, and between two searches for copies that were left behind.
+/// The pause before a side copy is started again.
 const RETRY: Duration = Duration::from_secs(10);
 /// The interval of checking the free space while a copy grows.
 const SPACE_INTERVAL: Duration = Duration::from_millis(250);
@@ -357,18 +359,33 @@ async fn require_space(copy: &BackupCopy, bytes: u64) -> Result<(), Failure> {
 }
 
 /// Removes the copies of restores that have ended while this node was unreachable.
-pub(super) async fn remove_obsolete_copies(inputs: watch::Receiver<Option<Input>>) {
-    loop {
-        sleep(RETRY).await;
-        let Some((Ok(repository), input)) = inputs.latest().map(|input| (input.repository(), input)) else {
-            continue;
-        };
-        if let Err(why) = repository
-            .remove_copies(move |id| id.is_obsolete(&input.state, &input.config.name))
-            .await
-        {
-            tracing::warn!("could not remove the copy of a restore: {why}");
-            sleep(60 * RETRY).await;
+#[derive(Default)]
+pub(super) struct ObsoleteCopies {
+    has_failed: bool,
+}
+
+impl Check for ObsoleteCopies {
+    type Input = Input;
+    type Value = ();
+    const SUBJECT: &str = "obsolete copies";
+    const DEADLINE_MS: u64 = 900_000;
+    const DELAY_MS: u64 = 10_000;
+
+    fn pause_ms(&self) -> u64 {
+        if self.has_failed {
+            60 * Self::DELAY_MS
+        } else {
+            Self::DELAY_MS
         }
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<(), Failure> {
+        let repository = input.repository()?;
+        let input = input.clone();
+        let removed = repository
+            .remove_copies(move |id| id.is_obsolete(&input.state, &input.config.name))
+            .await;
+        self.has_failed = removed.is_err();
+        Ok(removed.inspect_err(|why| tracing::warn!("could not remove the copy of a restore: {why}"))?)
     }
 }

@@ -4,6 +4,7 @@
 mod jobs;
 mod survey;
 
+use super::periodic::Periodic;
 use super::postgres_ops::PostgresOps;
 use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
@@ -43,37 +44,29 @@ struct Input {
 /// The handle of the survey and of the jobs.
 pub(super) struct BackupTask {
     runtime: Handle,
-    input: watch::Sender<Option<Input>>,
-    status: watch::Receiver<Arc<RepositoryStatus>>,
+    survey: Periodic<survey::Survey>,
+    cleanup: Periodic<jobs::ObsoleteCopies>,
     jobs: BTreeMap<Revision, (Job, watch::Receiver<MemberProgress>, OwnedTask)>,
     /// The settings with which each copy was made. It is removed with them, even if the node file has changed.
     copies: BTreeMap<Revision, Repository>,
     /// Whether this node has applied what the Raft leader had applied when it first answered.
     caught_up: bool,
-    _tasks: [OwnedTask; 2],
 }
 
 impl BackupTask {
     pub(super) fn start(runtime: &Handle) -> Self {
-        let (input, inputs) = watch::channel(None);
-        let (publish, status) = watch::channel(Arc::default());
-        let tasks = [
-            runtime.spawn(survey::run(inputs.clone(), publish)),
-            runtime.spawn(jobs::remove_obsolete_copies(inputs)),
-        ];
         Self {
             runtime: runtime.clone(),
-            input,
-            status,
+            survey: Periodic::start(runtime, Default::default()),
+            cleanup: Periodic::start(runtime, Default::default()),
             jobs: BTreeMap::new(),
             copies: BTreeMap::new(),
             caught_up: false,
-            _tasks: tasks.map(OwnedTask::from),
         }
     }
 
     /// Passes on what the node loop has seen and reported, and starts and ends jobs.
-    pub(super) fn show(
+    pub(super) fn update(
         &mut self,
         ops: Option<&PostgresOps>,
         seen: &Observation,
@@ -91,7 +84,8 @@ impl BackupTask {
         let wanted: BTreeMap<_, _> = wanted.collect();
         self.jobs.retain(|id, (job, ..)| wanted.get(id) == Some(job));
         let Some(ops) = ops.filter(|_| backup_config(&seen.config).is_some() || !wanted.is_empty()) else {
-            self.input.send_if_modified(|input| input.take().is_some());
+            self.survey.update(None, seen.now);
+            self.cleanup.update(None, seen.now);
             return;
         };
         let primary = seen.answer.digest.iter().find(|aged| aged.report.serves);
@@ -136,11 +130,9 @@ impl BackupTask {
                 )
             });
         }
-        self.input.send_if_modified(|input| {
-            let is_new = input.as_ref().is_none_or(|before| !before.is_like(&next));
-            *input = Some(next);
-            is_new
-        });
+        let input = Some(Arc::new(next));
+        self.survey.update(input.clone(), seen.now);
+        self.cleanup.update(input, seen.now);
     }
 
     /// The progress of the jobs that are still current in this state.
@@ -155,12 +147,17 @@ impl BackupTask {
 
     /// What is known about the configured repository.
     pub(super) fn status(&self, config: &Config) -> Option<Arc<RepositoryStatus>> {
-        backup_config(config).map(|_| self.status.latest())
+        let config = backup_config(config)?;
+        let unread = || RepositoryStatus {
+            error: self.survey.error().map(ToString::to_string),
+            ..survey::unread(config)
+        };
+        Some(self.survey.value().cloned().unwrap_or_else(|| Arc::new(unread())))
     }
 
     /// Answers `NodeRequest::ListBackups` or `NodeRequest::FindLosses` with a JSON array.
     pub(super) fn answer(&self, order: NodeRequest) -> impl Future<Output = RequestResult> + use<> {
-        let input = self.input.subscribe().latest();
+        let input = self.survey.input();
         async move {
             let listing = async {
                 let input = input.ok_or_else(not_configured)?;

@@ -1,29 +1,34 @@
 //! Reads the repository periodically for the health model. The primary also requests the backups and tests that are due.
 
-use super::Input;
+use super::{Input, backup_config};
+use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
 use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{
     ClusterRequest, Failure, Lsn, Moment, RepositoryStatus, ResultCode, Timeline, WalFile, transient,
 };
+use matriarch_core::config::BackupConfig;
 use matriarch_core::procedure::backup::catalog::Catalog;
 use matriarch_core::procedure::backup::schedule::{Situation, TEST_REASON, due};
 use matriarch_postgres::Repository;
-use matriarch_watch::{Awaited, Latest};
+use matriarch_watch::Latest;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
 
-/// The pause between two readings on the primary; a standby waits five times as long.
-const PAUSE: Duration = Duration::from_secs(60);
-/// The first pause while something is wrong or undecided; it doubles up to [`PAUSE`].
-const RETRY: Duration = Duration::from_secs(2);
+/// The pause between two readings on the primary, ms; a standby waits five times as long.
+const PAUSE_MS: u64 = 60_000;
+/// The pause while something is wrong or undecided.
+const RETRY: Backoff = Backoff::new(2_000, PAUSE_MS);
 /// The first and the longest wait before a backup or a test that has failed is repeated, ms.
 const REPEAT: Backoff = Backoff::new(60_000, 6 * 3_600_000);
 
 /// What is kept between two readings.
 #[derive(Default)]
-struct Survey {
+pub(super) struct Survey {
+    /// The input of the last reading, and its error.
+    input: Option<Arc<Input>>,
+    error: Option<Failure>,
+    /// Consecutive readings with similar input that have failed or left something undecided.
+    retries: u32,
     /// The missing segment of the last reading. WAL is archived out of order after a failover, so a gap counts when it is seen twice.
     gap: Option<String>,
     /// The reason of the last request, how often it was repeated, and when it may be repeated again.
@@ -38,61 +43,72 @@ struct Survey {
     is_pending: bool,
 }
 
-pub(super) async fn run(
-    mut inputs: watch::Receiver<Option<Input>>,
-    status: watch::Sender<Arc<RepositoryStatus>>,
-) {
-    let (mut survey, mut config, mut retry) = (Survey::default(), None, RETRY);
-    loop {
-        let found = inputs
-            .latest_and_update()
-            .and_then(|input| Some((input.repository().ok()?, input)));
-        let mut pause = PAUSE;
-        if let Some((repository, input)) = found {
-            let own = repository.config();
-            let unread = RepositoryStatus {
-                repository: own.identity(),
-                interval_ms: own.interval_ms,
-                test_interval_ms: own.test_interval_ms,
-                ..RepositoryStatus::default()
-            };
-            if config.replace(own.clone()).as_ref() != Some(own) {
-                (survey, retry) = (Survey::default(), RETRY);
-                status.send_replace(Arc::new(unread.clone()));
-            }
-            let next = survey.read(&input, &repository, unread.clone()).await;
-            let next = next.unwrap_or_else(|why| RepositoryStatus {
-                error: Some(why.to_string()),
-                ..unread
-            });
-            if let Some(why) = next
-                .error
-                .as_ref()
-                .filter(|_| next.error != status.latest().error && input.report.serves)
-            {
-                tracing::warn!("the backup repository cannot be used: {why}");
-            }
-            (pause, retry) = match next.error.is_some() || survey.is_pending {
-                true => (retry, (2 * retry).min(PAUSE)),
-                false => (if input.report.serves { PAUSE } else { 5 * PAUSE }, RETRY),
-            };
-            status.send_replace(Arc::new(next));
+/// The status of a repository that has not been read.
+pub(super) fn unread(config: &BackupConfig) -> RepositoryStatus {
+    RepositoryStatus {
+        repository: config.identity(),
+        interval_ms: config.interval_ms,
+        test_interval_ms: config.test_interval_ms,
+        ..RepositoryStatus::default()
+    }
+}
+
+impl Check for Survey {
+    type Input = Input;
+    type Value = Arc<RepositoryStatus>;
+    const SUBJECT: &str = "the backup repository";
+    const DEADLINE_MS: u64 = 600_000;
+
+    fn compare(before: &Input, now: &Input) -> Change {
+        if before.is_like(now) {
+            Change::Irrelevant
+        } else if backup_config(&before.config) == backup_config(&now.config) {
+            Change::Urgent
+        } else {
+            Change::Subject
         }
-        match tokio::time::timeout(pause, inputs.changed()).await {
-            Ok(Ok(())) => retry = RETRY,
-            Ok(Err(_)) => return,
-            Err(_) => {}
+    }
+
+    fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    fn pause_ms(&self) -> u64 {
+        match self.retries.checked_sub(1) {
+            Some(earlier) => RETRY.pause_ms(earlier),
+            None if self.input.as_ref().is_some_and(|input| input.report.serves) => PAUSE_MS,
+            None => 5 * PAUSE_MS,
         }
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
+        if self
+            .input
+            .replace(input.clone())
+            .is_some_and(|before| !before.is_like(input))
+        {
+            self.retries = 0;
+        }
+        let result = self.read(input, &input.repository()?).await;
+        if let Err(why) = &result
+            && self.error.as_ref() != Some(why)
+            && input.report.serves
+        {
+            tracing::warn!("the backup repository cannot be used: {why}");
+        }
+        self.error = result.as_ref().err().cloned();
+        self.retries = if result.is_err() || self.is_pending {
+            self.retries.saturating_add(1)
+        } else {
+            0
+        };
+        result.map(Arc::new)
     }
 }
 
 impl Survey {
-    async fn read(
-        &mut self,
-        input: &Input,
-        repository: &Repository,
-        unread: RepositoryStatus,
-    ) -> Result<RepositoryStatus, Failure> {
+    async fn read(&mut self, input: &Input, repository: &Repository) -> Result<RepositoryStatus, Failure> {
+        let unread = unread(repository.config());
         repository.configure().await?;
         self.is_pending = true;
         let Some(timeline) = input

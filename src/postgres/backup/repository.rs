@@ -6,6 +6,7 @@ use crate::sql::session::parse_lsn;
 use crate::wal::timelines::{history_line, history_path};
 use crate::{Postgres, PostgresError, Session, Tablespace, files};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, transient};
 use matriarch_core::config::BackupConfig;
 use matriarch_core::procedure::backup::catalog::{BackupInfo, Catalog};
@@ -477,10 +478,11 @@ impl Repository {
             .await?;
         drop(live);
         // The caller has the deadline.
-        let mut pause = Duration::from_millis(50);
+        const POLL: Backoff = Backoff::new(25, 1_000);
+        let mut pause_ms = 0;
         while self.archived_at(stanza, &file).await?.is_none() {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 3 / 2).min(Duration::from_secs(2));
+            pause_ms = POLL.next_ms(pause_ms);
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
         Ok(parse_lsn(WHAT, &position)?)
     }

@@ -10,4 +10,5 @@ pub(super) mod run_dirs;
 pub(super) mod shared_memory;
 pub(super) mod start_log;
 pub(super) mod status;
+pub(super) mod suspended;
 pub(super) mod wal_senders;

@@ -43,7 +43,7 @@ impl Postmaster {
     }
 }
 
-fn title(pid: i32) -> Option<String> {
+pub(super) fn title(pid: i32) -> Option<String> {
     let bytes = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -55,7 +55,7 @@ pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
     pids.filter_map(|pid| Some((pid, title(pid)?))).collect()
 }
 
-fn child_ids(pid: i32) -> Vec<i32> {
+pub(crate) fn child_ids(pid: i32) -> Vec<i32> {
     let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     list.split_whitespace()
         .filter_map(|pid| pid.parse().ok())
@@ -113,4 +113,19 @@ pub(crate) fn stat(pid: impl std::fmt::Display) -> Vec<String> {
     // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
     let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     fields.split_whitespace().map(str::to_owned).collect()
+}
+
+/// The state of a process, as in `ps`, and the number of its context switches; `None` if that cannot be read.
+pub(crate) fn scheduling(pid: i32) -> Option<(char, u64)> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = |name: &str| {
+        status
+            .lines()
+            .find_map(|line| Some(line.strip_prefix(name)?.trim()))
+    };
+    let count = |name| field(name)?.parse::<u64>().ok();
+    Some((
+        field("State:")?.chars().next()?,
+        count("voluntary_ctxt_switches:")? + count("nonvoluntary_ctxt_switches:")?,
+    ))
 }

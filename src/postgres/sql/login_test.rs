@@ -2,6 +2,7 @@
 
 use super::session::STATEMENT_TIMEOUT;
 use crate::Connections;
+use crate::server::processes::scheduling;
 use matriarch_core::node::CheckResult;
 use std::sync::PoisonError;
 
@@ -67,19 +68,4 @@ impl Connections {
         }
         result
     }
-}
-
-/// The state of a process, as in `ps`, and the number of its context switches; `None` if that cannot be read.
-fn scheduling(pid: i32) -> Option<(char, u64)> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let field = |name: &str| {
-        status
-            .lines()
-            .find_map(|line| Some(line.strip_prefix(name)?.trim()))
-    };
-    let count = |name| field(name)?.parse::<u64>().ok();
-    Some((
-        field("State:")?.chars().next()?,
-        count("voluntary_ctxt_switches:")? + count("nonvoluntary_ctxt_switches:")?,
-    ))
 }

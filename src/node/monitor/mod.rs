@@ -1,0 +1,186 @@
+//! Takes a node's measurements for the health model. Each file has one [periodic check](super::periodic).
+
+mod collations;
+mod logins;
+mod resources;
+mod side_dirs;
+mod suspended;
+mod vip;
+
+use super::periodic::Periodic;
+use super::postgres_ops::PostgresOps;
+use matriarch_core::cluster::{Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings};
+use matriarch_core::config::Config;
+use matriarch_core::decide::slots::is_promotable;
+use matriarch_core::node::Observation;
+use matriarch_postgres::{Postgres, Probe};
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+/// The usual pause between two attempts of a check, ms.
+const PAUSE_MS: u64 = 2_000;
+/// The interval of expensive measurements, if nothing is known to have changed, ms.
+const SLOW_MS: u64 = 30_000;
+/// The interval of repeating one that has failed, ms. Each attempt adds a line to a server's log.
+const RETRY_MS: u64 = 6_000;
+
+/// The checks; dropping this ends them.
+pub(super) struct Monitor {
+    resources: Periodic<resources::Resources>,
+    logins: Periodic<logins::ReplicationLogins>,
+    collations: Periodic<collations::CollationOrders>,
+    side_dirs: Periodic<side_dirs::SideDirs>,
+    suspended: Periodic<suspended::SuspendedProcesses>,
+    vip: Periodic<vip::VipReachability>,
+    combined: Option<Arc<Measurements>>,
+}
+
+impl Monitor {
+    pub(super) fn start(runtime: &Handle) -> Self {
+        Self {
+            resources: Periodic::start(runtime, Default::default()),
+            logins: Periodic::start(runtime, Default::default()),
+            collations: Periodic::start(runtime, Default::default()),
+            side_dirs: Periodic::start(runtime, Default::default()),
+            suspended: Periodic::start(runtime, Default::default()),
+            vip: Periodic::start(runtime, Default::default()),
+            combined: None,
+        }
+    }
+
+    /// Passes on what the node loop has observed, and returns the measurements, unless there are no recent ones of this postmaster.
+    pub(super) fn update(
+        &mut self,
+        ops: Option<&PostgresOps>,
+        proxy: Option<i32>,
+        observed: &Observation,
+    ) -> Option<Arc<Measurements>> {
+        let input = Some(Arc::new(Input::new(ops, proxy, self.generation(), observed)));
+        let changed = [
+            self.resources.update(input.clone(), observed.now),
+            self.logins.update(input.clone(), observed.now),
+            self.collations.update(input.clone(), observed.now),
+            self.side_dirs.update(input.clone(), observed.now),
+            self.suspended.update(input.clone(), observed.now),
+            self.vip.update(input, observed.now),
+        ];
+        if changed.contains(&true) {
+            self.combined = self.combine().map(Arc::new);
+        }
+        self.combined.clone()
+    }
+
+    /// A text that changes when the server reloads its configuration.
+    pub(super) fn generation(&self) -> String {
+        self.resources
+            .value()
+            .map(|(_, generation)| generation.clone())
+            .unwrap_or_default()
+    }
+
+    fn combine(&self) -> Option<Measurements> {
+        let (measured, _) = self.resources.value()?.clone();
+        let errors = [
+            self.logins.error(),
+            self.collations.error(),
+            self.side_dirs.error(),
+            self.suspended.error(),
+            self.vip.error(),
+        ];
+        Some(Measurements {
+            error: measured
+                .error
+                .or(errors.into_iter().flatten().next().map(ToString::to_string)),
+            replication_errors: self.logins.value().cloned().flatten(),
+            collations: self.collations.value().cloned().flatten(),
+            set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
+            suspended: self.suspended.value().cloned().unwrap_or_default(),
+            vip_unreachable_on: self.vip.value().cloned().flatten(),
+            ..measured
+        })
+    }
+}
+
+/// What the checks need from the node loop.
+struct Input {
+    config: Arc<Config>,
+    settings: Arc<Settings>,
+    /// In a standby cluster: the local PostgreSQL, running or not.
+    standby: Option<Postgres>,
+    /// The running server.
+    server: Option<(PostgresOps, Arc<Probe>)>,
+    /// Its postmaster; a change discards the measurements of the server.
+    postmaster: Option<i32>,
+    /// The postmaster that the guard supervises, even if it does not answer.
+    supervised: Option<i32>,
+    /// See [`Monitor::generation`].
+    generation: String,
+    is_paused: bool,
+    /// The processes of Matriarch, by name.
+    processes: [(&'static str, Option<i32>); 3],
+    /// The running members that this one may have to stream from.
+    peers: Vec<(MemberName, Endpoint)>,
+    /// What a standby leader has received, while the upstream server has more.
+    behind_upstream: Option<Lsn>,
+    /// The other member that has the virtual IP, and that address.
+    vip_holder: Option<(MemberName, IpAddr)>,
+}
+
+impl Input {
+    fn new(
+        ops: Option<&PostgresOps>,
+        proxy: Option<i32>,
+        generation: String,
+        observed: &Observation,
+    ) -> Self {
+        let probe = observed
+            .probe()
+            .filter(|probe| probe.system_id.is_some() && probe.system_id == observed.state.system_id);
+        let postmaster = probe.and(observed.guard.postmaster);
+        let others = observed.answer.digest.iter().filter(|aged| {
+            aged.age_ms < Facts::evidence_ms(&observed.settings)
+                && *aged.report.member() != observed.config.name
+        });
+        let vip_holder = others.clone().find_map(|aged| {
+            let (address, is_there) = aged.report.monitoring.vip?;
+            is_there.then(|| (aged.report.member().clone(), address))
+        });
+        let peers = others.filter_map(|aged| {
+            let member = observed.state.member(aged.report.member())?;
+            let is_source =
+                is_promotable(member) || observed.state.primacy.holder() == Some(&member.info.name);
+            let runs = aged.report.postgres.as_ref()?.state == PostgresState::Running;
+            (is_source && runs && !observed.config.tags.nostream)
+                .then_some((member.info.name.clone(), member.info.postgres.clone()?))
+        });
+        Self {
+            supervised: observed.guard.postmaster,
+            generation,
+            is_paused: observed.state.pause.is_on(),
+            config: observed.config.clone(),
+            settings: observed.settings.clone(),
+            standby: ops
+                .filter(|_| observed.state.primacy.is_standby())
+                .map(|ops| ops.postgres.clone()),
+            server: ops.cloned().zip(probe.cloned()),
+            postmaster,
+            processes: [
+                ("daemon", std::process::id().try_into().ok()),
+                ("guard", ops.and_then(|ops| ops.guard.pid())),
+                ("proxy", proxy),
+            ],
+            peers: peers.collect(),
+            vip_holder,
+            behind_upstream: probe
+                .filter(|probe| probe.is_streaming())
+                .and_then(|probe| probe.received.max(probe.replayed))
+                .filter(|received| {
+                    observed
+                        .remote
+                        .as_ref()
+                        .is_some_and(|remote| remote.end.lsn > *received)
+                }),
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Measures the node's machine and its running server.
+
+use super::{Input, PAUSE_MS, SLOW_MS};
+use crate::node::disk;
+use crate::node::periodic::{Change, Check};
+use crate::node::postgres_ops::PostgresOps;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Measurements, Moment, ServerMeasurements, waits_for_standbys};
+use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
+use matriarch_postgres::{self as postgres, ConfigurationFiles, PostgresError, Probe};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What is kept between two measurements of a server.
+#[derive(Default)]
+pub(super) struct Resources {
+    commits: Waits,
+    replay: Waits,
+    upstream: Waits,
+    archive: Waits,
+    generation: String,
+    files: ConfigurationFiles,
+    configuration_error: Option<String>,
+    files_due: Moment,
+}
+
+impl Check for Resources {
+    type Input = Input;
+    /// The measurements, and the generation of [`postgres::Activity`].
+    type Value = (Measurements, String);
+    const SUBJECT: &str = "the machine and the server";
+    const DEADLINE_MS: u64 = 8_000;
+
+    fn compare(before: &Input, now: &Input) -> Change {
+        Change::of_subject(before.postmaster, now.postmaster)
+    }
+
+    fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    fn pause_ms(&self) -> u64 {
+        PAUSE_MS
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
+        let shared = input.clone();
+        let measured = tokio::task::spawn_blocking(move || measure_machine(&shared)).await;
+        let mut all = measured.map_err(Failure::transient)?;
+        if let (Some((ops, probe)), Some(section)) = (&input.server, &input.config.postgresql) {
+            match self.measure_server(ops, probe, section, input).await {
+                Ok(server) => all.server = Some(server),
+                Err(why) => all.error = Some(why.to_string()),
+            }
+        }
+        all.shared_settings.extend(self.files.settings.clone());
+        Ok((all, self.generation.clone()))
+    }
+}
+
+impl Resources {
+    async fn measure_server(
+        &mut self,
+        ops: &PostgresOps,
+        probe: &Probe,
+        section: &PostgresConfig,
+        input: &Input,
+    ) -> Result<ServerMeasurements, PostgresError> {
+        let activity = ops.session.activity().await?;
+        let now = clock::now();
+        if activity.generation != self.generation
+            || now >= self.files_due
+            || self.configuration_error.is_some()
+        {
+            self.configuration_error = ops.session.configuration_error().await?;
+            self.files = ops.session.configuration_files().await?;
+            self.generation = activity.generation;
+            self.files_due = now.plus(SLOW_MS);
+        }
+        let (mut server, in_force) = (activity.server, &probe.in_force);
+        server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
+        server.replay_stalled_ms = self.replay.longest_ms(activity.replay_waits, now);
+        let behind = input.behind_upstream.iter().map(ToString::to_string).collect();
+        server.upstream_stalled_ms = self.upstream.longest_ms(behind, now);
+        if let Some(archiver) = &mut server.archiver {
+            archiver.stalled_ms = self.archive.longest_ms(activity.archive_waits, now);
+        }
+        if !waits_for_standbys(&in_force.commits) {
+            server
+                .weak_commits
+                .insert(0, format!("the whole server ({})", in_force.commits));
+        }
+        let off = [
+            ("fsync", in_force.fsync),
+            ("full_page_writes", in_force.full_pages),
+        ]
+        .into_iter()
+        .filter(|(_, is_on)| !is_on);
+        Ok(ServerMeasurements {
+            unsafe_writes: off.map(|(name, _)| name.to_owned()).collect(),
+            is_read_only: server.is_read_only || self.files.is_read_only,
+            hba_digest: self.files.hba_digest.clone(),
+            hba_error: self.files.hba_error.clone(),
+            configuration_error: self.configuration_error.clone(),
+            overridden: overridden_settings(section, &input.settings, &self.files.altered)
+                .take(5)
+                .collect(),
+            ..server
+        })
+    }
+}
+
+/// When each of the current waits was first seen. PostgreSQL does not record when a wait began.
+#[derive(Default)]
+struct Waits(BTreeMap<String, Moment>);
+
+impl Waits {
+    fn longest_ms(&mut self, current: Vec<String>, now: Moment) -> u64 {
+        let since = |wait: String| {
+            let at = self.0.get(&wait).copied().unwrap_or(now);
+            (wait, at)
+        };
+        self.0 = current.into_iter().map(since).collect();
+        self.0.values().map(|at| now.since(*at)).max().unwrap_or(0)
+    }
+}
+
+/// The measurements that need no server; blocking.
+fn measure_machine(input: &Input) -> Measurements {
+    let inspected = disk::usage(&directories(&input.config))
+        .and_then(|volumes| Ok((volumes, outdated(input.processes).map_err(Failure::transient)?)));
+    let error = inspected.as_ref().err().map(ToString::to_string);
+    let (volumes, outdated) = inspected.unwrap_or_default();
+    Measurements {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        volumes,
+        outdated,
+        error,
+        installed_majors: input.standby.as_ref().map(postgres::Postgres::installed_majors),
+        networks: Some(networks()),
+        shared_settings: shared_settings(&input.config),
+        ..Measurements::default()
+    }
+}
+
+/// See [`Measurements::networks`]. A host of containers has hundreds of link-local addresses.
+fn networks() -> Vec<String> {
+    let all = matriarch_base::sys::local_networks()
+        .into_iter()
+        .flatten()
+        .map(|(_, network)| network);
+    all.filter(|network| !matches!(network, ipnet::IpNet::V6(v6) if v6.addr().is_unicast_link_local()))
+        .map(|network| network.to_string())
+        .collect()
+}
+
+/// The names of the processes that do not run the installed binary; blocking.
+fn outdated(processes: [(&str, Option<i32>); 3]) -> std::io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for (name, pid) in processes {
+        if pid.map_or(Ok(false), matriarch_base::helper::is_outdated)? {
+            names.push(name.to_owned());
+        }
+    }
+    Ok(names)
+}
+
+/// The parts of the node file that clients would lose or find changed after a failover, if the members differ in them.
+fn shared_settings(config: &Config) -> BTreeMap<String, String> {
+    let vip = config.vip.as_ref().map(|vip| vip.address.to_string());
+    let proxy = config.proxy.as_ref().map(|_| "set".to_owned());
+    let backup = config
+        .postgresql
+        .as_ref()
+        .and_then(|section| Some(section.backup.as_ref()?.identity()));
+    [
+        ("vip.address", vip),
+        ("proxy", proxy),
+        ("backup.repository", backup),
+    ]
+    .into_iter()
+    .map(|(key, value)| (key.to_owned(), value.unwrap_or_else(|| "not set".to_owned())))
+    .collect()
+}
+
+/// The directories that this node writes to.
+fn directories(config: &Config) -> Vec<std::path::PathBuf> {
+    let data = config.postgresql.iter().flat_map(|section| {
+        let tablespaces = postgres::tablespaces(&section.data_dir)
+            .into_iter()
+            .map(|(_, location)| location.into());
+        [section.data_dir.clone(), section.data_dir.join("pg_wal")]
+            .into_iter()
+            .chain(tablespaces)
+    });
+    data.chain([config.raft.data_dir.clone()]).collect()
+}
