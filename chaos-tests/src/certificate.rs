@@ -1,6 +1,6 @@
 //! A certificate for each server of a cluster, signed by itself.
 
-use crate::cluster::{TestCluster, give_to_postgres};
+use crate::cluster::{TestCluster, chown_to_postgres};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ pub const PARAMETERS: [&str; 3] = [
 ];
 
 /// Writes the files that [`PARAMETERS`] name.
-pub fn give_to(cluster: &TestCluster) {
+pub fn install(cluster: &TestCluster) {
     for node in &cluster.nodes {
         write(&node.dir, [node.ip.to_string(), node.name.clone()]);
     }
@@ -20,14 +20,14 @@ pub fn give_to(cluster: &TestCluster) {
 
 /// The certificate and its key, in this directory.
 pub fn write(dir: &Path, names: [String; 2]) -> (PathBuf, PathBuf) {
-    let made = rcgen::generate_simple_self_signed(names).expect("a certificate");
+    let generated = rcgen::generate_simple_self_signed(names).expect("a certificate");
     let write = |name: &str, text: String| {
         let path = dir.join(name);
         std::fs::write(&path, text).expect("the file is written");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("its mode");
-        give_to_postgres(&path);
+        chown_to_postgres(&path);
         path
     };
-    let key = write("server.key", made.signing_key.serialize_pem());
-    (write("server.crt", made.cert.pem()), key)
+    let key = write("server.key", generated.signing_key.serialize_pem());
+    (write("server.crt", generated.cert.pem()), key)
 }

@@ -17,12 +17,12 @@ const POLL_MS: (u64, u64) = (25, 250);
 /// The beginning of the panic after a wait has expired. CI retries such a failure, so a guarantee must be checked by an assertion.
 pub const TIMED_OUT: &str = "timed out after";
 /// How long the processes of a cluster may take to end at its end.
-const END_DEADLINE_S: u64 = 10;
+const TEARDOWN_S: u64 = 10;
 /// How long the founding of a cluster may take, and a copy of its data: a disk that is busy with other work can take a
 /// minute for what takes three seconds else.
-pub const FORM_S: u64 = 180;
+pub const STARTUP_S: u64 = 180;
 /// How long a node that is there may take to answer.
-const TOLD_S: u64 = 20;
+const RESPONSE_S: u64 = 20;
 
 /// A cluster of nodes. Dropping it ends and removes everything.
 pub struct TestCluster {
@@ -43,17 +43,17 @@ impl TestCluster {
         let addresses = Addresses::take(count);
         let scope = format!("cluster-{}", addresses.label());
         let ips: Vec<Ipv4Addr> = (0..count).map(|i| addresses.ip(i)).collect();
-        let mut cluster = Self::housed(&scope, &ips, options, |_, _| None);
+        let mut cluster = Self::with_hosts(&scope, &ips, options, |_, _| None);
         cluster._addresses = Some(addresses);
         cluster
     }
 
     /// The same at given addresses, each node in the home that is made for its empty directory.
-    pub fn housed(
+    pub fn with_hosts(
         scope: &str,
         ips: &[Ipv4Addr],
         options: Options,
-        mut home: impl FnMut(usize, &Path) -> Option<Box<dyn NodeHost>>,
+        mut host: impl FnMut(usize, &Path) -> Option<Box<dyn NodeHost>>,
     ) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("cluster-")
@@ -61,20 +61,20 @@ impl TestCluster {
             .expect("a temporary directory");
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755))
             .expect("mode of the directory");
-        give_to_postgres(dir.path());
+        chown_to_postgres(dir.path());
         let (mut nodes, mut disks) = (Vec::new(), Vec::new());
         for (i, ip) in ips.iter().enumerate() {
             let name = format!("node{}", i + 1);
             let node_dir = dir.path().join(&name);
             std::fs::create_dir_all(&node_dir).expect("directory of the node");
-            let home = home(i, &node_dir);
+            let host = host(i, &node_dir);
             std::fs::create_dir_all(node_dir.join("socket")).expect("directory of the sockets");
-            give_to_postgres(&node_dir);
-            give_to_postgres(&node_dir.join("socket"));
+            chown_to_postgres(&node_dir);
+            chown_to_postgres(&node_dir.join("socket"));
             let data_dir = match options.disk_mib.filter(|_| options.witness != Some(i)) {
                 Some(mib) => {
                     let at = node_dir.join("disk");
-                    disks.push(Disk::make(node_dir.join("disk.img"), at.clone(), mib));
+                    disks.push(Disk::create(node_dir.join("disk.img"), at.clone(), mib));
                     at.join("data")
                 }
                 None => node_dir.join("data"),
@@ -86,7 +86,7 @@ impl TestCluster {
                 .enumerate()
                 .filter(|(i, other)| votes(*i) && *other != ip);
             let partners: Vec<Ipv4Addr> = others.map(|(_, other)| *other).collect();
-            let sheet = NodeFileInputs {
+            let inputs = NodeFileInputs {
                 scope,
                 name: &name,
                 ip: *ip,
@@ -96,10 +96,10 @@ impl TestCluster {
                 is_witness: options.witness == Some(i),
                 options: &options,
             };
-            let mut node = Node::new(name.clone(), *ip, node_dir.clone(), data_dir.clone(), home);
+            let mut node = Node::new(name.clone(), *ip, node_dir.clone(), data_dir.clone(), host);
             node.is_service = options.services;
             let site = options.sites.get(i).map(|site| format!("site: {site}\n"));
-            std::fs::write(node.file(), site.unwrap_or_default() + &sheet.text())
+            std::fs::write(node.file(), site.unwrap_or_default() + &inputs.text())
                 .expect("the node file is written");
             nodes.push(node);
         }
@@ -113,31 +113,31 @@ impl TestCluster {
     }
 
     /// Three nodes with default options, started together, with one primary and two streaming replicas.
-    pub async fn three() -> Self {
-        Self::grown(3, Options::default()).await
+    pub async fn start_default() -> Self {
+        Self::start(3, Options::default()).await
     }
 
     /// A cluster that has formed: one primary, everybody else streams.
-    pub async fn grown(count: usize, options: Options) -> Self {
+    pub async fn start(count: usize, options: Options) -> Self {
         let mut cluster = Self::new(count, options);
         cluster.nodes.iter_mut().for_each(Node::start);
-        cluster.await_whole(FORM_S).await;
+        cluster.await_converged(STARTUP_S).await;
         cluster
     }
 
     /// Two of three nodes begin with an empty database, because a person says that the third has none.
-    pub async fn begin_without(&self, absent: usize) {
+    pub async fn bootstrap_without(&self, absent: usize) {
         let (ip, port) = self.nodes[absent].peer_addr();
         let (node, hint) = (
             &self.nodes[self.others(absent)[0]],
             format!("bootstrap --without {ip}:{port}`"),
         );
         let is_ready = async || node.try_command("list").await.1.contains(&hint);
-        self.until("the bootstrap waits for one node only", FORM_S, is_ready)
+        self.until("the bootstrap waits for one node only", STARTUP_S, is_ready)
             .await;
         let body = format!(r#"{{"without": ["{ip}:{port}"]}}"#);
-        let (status, text) = node.rest.order("POST", "/bootstrap", &body).await;
-        assert_eq!(status, 200, "{text}\n{}", self.portrait().await);
+        let (status, text) = node.rest.request("POST", "/bootstrap", &body).await;
+        assert_eq!(status, 200, "{text}\n{}", self.diagnostics().await);
     }
 
     /// Changes every node file.
@@ -156,7 +156,7 @@ impl TestCluster {
     pub fn use_repository(&self, location: Option<&str>) {
         let dir = self.dir().join("repository");
         std::fs::create_dir_all(&dir).expect("the repository");
-        give_to_postgres(&dir);
+        chown_to_postgres(&dir);
         let location = location.map_or_else(|| format!("  repository: {}\n", dir.display()), str::to_owned);
         let section = format!(
             "backup:\n{location}  stanza: main\n  interval: 1000d\n  full_interval: 1000d\n  test_interval: 1000d\n"
@@ -175,13 +175,13 @@ impl TestCluster {
             .await;
     }
 
-    /// Waits until `look` finds something, and answers what it found: a second look might find something else.
-    pub async fn find<T>(&self, what: &str, deadline_s: u64, look: impl AsyncFn() -> Option<T>) -> T {
-        match poll(deadline_s, look).await {
+    /// Waits until `probe` finds something, and answers what it found: a second look might find something else.
+    pub async fn find<T>(&self, what: &str, deadline_s: u64, probe: impl AsyncFn() -> Option<T>) -> T {
+        match poll(deadline_s, probe).await {
             Some(found) => found,
             None => panic!(
                 "{TIMED_OUT} {deadline_s} s waiting for: {what}\n{}",
-                self.portrait().await
+                self.diagnostics().await
             ),
         }
     }
@@ -198,13 +198,13 @@ impl TestCluster {
         assert!(
             self.holds_within(deadline_s, condition).await,
             "still false after {deadline_s} s: {what}\n{}",
-            self.portrait().await
+            self.diagnostics().await
         );
     }
 
     /// The first value of a statement on the primary, where it must succeed.
     pub async fn sql(&self, statement: &str) -> String {
-        let primary = self.await_primary(FORM_S, |_| true).await;
+        let primary = self.await_primary(STARTUP_S, |_| true).await;
         self.nodes[primary]
             .postgres
             .sql(statement)
@@ -221,7 +221,8 @@ impl TestCluster {
             let (code, list) = node.try_command("procedure list").await;
             (code == 0 && !list.contains("running")).then_some(primary)
         };
-        self.find("the first backup and its test", FORM_S, is_idle).await
+        self.find("the first backup and its test", STARTUP_S, is_idle)
+            .await
     }
 
     /// Takes a backup, after any that the cluster begins by itself. The first one that is accepted must succeed.
@@ -231,27 +232,27 @@ impl TestCluster {
             Some(primary.try_command("backup now").await)
                 .filter(|(_, output)| !output.contains("(backup) is in progress"))
         };
-        let (code, output) = self.find("no other backup runs", FORM_S, accepted).await;
+        let (code, output) = self.find("no other backup runs", STARTUP_S, accepted).await;
         assert_eq!(code, 0, "{output}");
     }
 
     /// A value of `GET /patroni` of a node that is there: one that is busy for a moment is asked again.
-    pub async fn told(&self, node: usize, pointer: &str) -> String {
+    pub async fn patroni_field(&self, node: usize, pointer: &str) -> String {
         let what = format!("{} tells {pointer}", self.nodes[node].name);
-        self.find(&what, TOLD_S, async || {
+        self.find(&what, RESPONSE_S, async || {
             self.nodes[node].rest.patroni(pointer).await
         })
         .await
     }
 
     /// What a node answers to a GET that accepts nothing older than the question: `/cluster`, `/config`, `/history`.
-    pub async fn latest(&self, node: usize, path: &str) -> String {
+    pub async fn get_latest(&self, node: usize, path: &str) -> String {
         let what = format!("{} answers GET {path}", self.nodes[node].name);
-        let look = async || match self.nodes[node].rest.latest(path).await {
+        let probe = async || match self.nodes[node].rest.get_latest(path).await {
             Some((200, body)) => Some(body),
             _ => None,
         };
-        self.find(&what, TOLD_S, look).await
+        self.find(&what, RESPONSE_S, probe).await
     }
 
     /// The one node that says it is primary, if it is one.
@@ -268,10 +269,10 @@ impl TestCluster {
         found
     }
 
-    /// Waits for a primary among the nodes that `fits` allows.
-    pub async fn await_primary(&self, deadline_s: u64, fits: impl Fn(usize) -> bool) -> usize {
+    /// Waits for a primary among the nodes that `accept` allows.
+    pub async fn await_primary(&self, deadline_s: u64, accept: impl Fn(usize) -> bool) -> usize {
         self.find("a primary", deadline_s, async || {
-            self.primary().await.filter(|i| fits(*i))
+            self.primary().await.filter(|i| accept(*i))
         })
         .await
     }
@@ -284,23 +285,23 @@ impl TestCluster {
             let leader = self.nodes.iter().find(|other| other.name == name)?;
             (leader.rest.explain("/raft/leading").await? == "true").then_some(())
         };
-        self.find("a Raft leader", FORM_S, has_leader).await;
-        let (status, text) = rest.order("PATCH", "/config", change).await;
-        assert_eq!(status, 200, "{change}: {text}\n{}", self.portrait().await);
+        self.find("a Raft leader", STARTUP_S, has_leader).await;
+        let (status, text) = rest.request("PATCH", "/config", change).await;
+        assert_eq!(status, 200, "{change}: {text}\n{}", self.diagnostics().await);
     }
 
     /// Repeats a request until it is accepted, for cases in which readiness cannot be observed. A repeat makes the test flaky, and a
     /// node that does not respond fails it.
     pub async fn retry_request(&self, node: usize, method: &str, path: &str, body: &str) {
         let is_accepted = async || {
-            let (status, text) = self.nodes[node].rest.order(method, path, body).await;
+            let (status, text) = self.nodes[node].rest.request(method, path, body).await;
             let is_accepted = matches!(status, 200 | 202);
             if !is_accepted {
                 crate::retried!("{method} {path}: {status} {text}");
             }
             is_accepted
         };
-        self.until(&format!("{method} {path} is accepted"), FORM_S, is_accepted)
+        self.until(&format!("{method} {path} is accepted"), STARTUP_S, is_accepted)
             .await;
     }
 
@@ -315,32 +316,32 @@ impl TestCluster {
                 && matches!(from.rest.get("/leader").await, Some((200, _)))
                 && to.rest.is_streaming().await
         };
-        self.until("the candidate of a switchover is ready", FORM_S, is_ready)
+        self.until("the candidate of a switchover is ready", STARTUP_S, is_ready)
             .await;
         let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, from.name, to.name);
-        let (status, text) = from.rest.order("POST", "/switchover", &body).await;
-        assert_eq!(status, 200, "{text}\n{}", self.portrait().await);
+        let (status, text) = from.rest.request("POST", "/switchover", &body).await;
+        assert_eq!(status, 200, "{text}\n{}", self.diagnostics().await);
     }
 
     /// Waits until there is one primary, every other node that holds data streams on the same timeline, and as many vote as
     /// can.
-    pub async fn await_whole(&self, deadline_s: u64) -> usize {
+    pub async fn await_converged(&self, deadline_s: u64) -> usize {
         self.find(
             "one primary, all others streaming and voting",
             deadline_s,
-            async || self.whole().await,
+            async || self.converged_primary().await,
         )
         .await
     }
 
     /// Whether there is one primary, everybody else streams on its timeline, and as many vote as can.
-    pub async fn is_whole(&self) -> bool {
-        self.whole().await.is_some()
+    pub async fn is_converged(&self) -> bool {
+        self.converged_primary().await.is_some()
     }
 
     /// The primary, if everybody else streams on its timeline and any one of three may be lost: a node that was not there
     /// when the group was formed votes a little later than it streams.
-    async fn whole(&self) -> Option<usize> {
+    async fn converged_primary(&self) -> Option<usize> {
         let primary = self.primary().await?;
         let timeline = self.nodes[primary].rest.patroni("/timeline").await?;
         for (i, node) in self.nodes.iter().enumerate() {
@@ -391,7 +392,7 @@ impl TestCluster {
     }
 
     /// Has a node write so many files of its log, each with a row of the new table `filler`.
-    pub async fn fill_log(&self, node: usize, files: usize) {
+    pub async fn fill_wal(&self, node: usize, files: usize) {
         let sql = async |statement: &str| self.nodes[node].postgres.sql(statement).await.unwrap();
         sql("CREATE TABLE filler (id int)").await;
         for _ in 0..files {
@@ -415,9 +416,9 @@ impl TestCluster {
     }
 
     /// Waits until the cluster is whole and the Raft leader sits beside another node than the primary.
-    pub async fn await_leader_elsewhere(&self, deadline_s: u64) -> (usize, usize) {
+    pub async fn await_separate_raft_leader(&self, deadline_s: u64) -> (usize, usize) {
         self.find("the Raft leader away from the primary", deadline_s, async || {
-            let (primary, leader) = (self.whole().await?, self.raft_leader().await?);
+            let (primary, leader) = (self.converged_primary().await?, self.raft_leader().await?);
             let standbys_needed = self.nodes[primary].rest.explain("/sync/quorums/0/count").await;
             (leader != primary && standbys_needed.as_deref() != Some("0")).then_some((primary, leader))
         })
@@ -435,7 +436,7 @@ impl TestCluster {
     }
 
     /// Everything one wants to read when a test has failed.
-    pub async fn portrait(&self) -> String {
+    pub async fn diagnostics(&self) -> String {
         let mut text = String::new();
         for node in &self.nodes {
             let document = async |path: &str| {
@@ -459,11 +460,11 @@ impl TestCluster {
     }
 }
 
-async fn poll<T>(deadline_s: u64, look: impl AsyncFn() -> Option<T>) -> Option<T> {
-    let begun = matriarch_base::clock::now();
+async fn poll<T>(deadline_s: u64, probe: impl AsyncFn() -> Option<T>) -> Option<T> {
+    let started = matriarch_base::clock::now();
     loop {
-        let found = look().await;
-        let waited_ms = matriarch_base::clock::now().since(begun);
+        let found = probe().await;
+        let waited_ms = matriarch_base::clock::now().since(started);
         if found.is_some() || waited_ms > deadline_s * 1_000 {
             return found;
         }
@@ -481,7 +482,7 @@ impl Drop for TestCluster {
                 eprintln!("--- end of the log of {}\n{}", node.name, node.log_tail(60));
             }
         }
-        let end = matriarch_base::clock::boot_ns() + END_DEADLINE_S * 1_000_000_000;
+        let end = matriarch_base::clock::boot_ns() + TEARDOWN_S * 1_000_000_000;
         loop {
             let left = processes::of(self.dir.path());
             if left.is_empty() {
@@ -515,7 +516,7 @@ impl Drop for TestCluster {
 }
 
 /// As root, PostgreSQL's programs run as the owner of the directory: the user postgres.
-pub fn give_to_postgres(path: &Path) {
+pub fn chown_to_postgres(path: &Path) {
     if let Some((uid, gid)) = postgres_ids() {
         chown(path, Some(uid), Some(gid)).expect("the directory is given to the user postgres");
     }

@@ -16,7 +16,7 @@ const QUERY: &str = "SELECT count(*) FROM (SELECT generate_series(1, 5000000)) A
 
 /// Keeps this program, and what it starts from now on, to one processor: a load saturates it whatever machine this is, and
 /// the others are free for those who look after the machine.
-pub fn to_one_processor() {
+pub fn pin_to_one_cpu() {
     let allowed = sched_getaffinity(Pid::from_raw(0)).expect("the processors allowed here are told");
     let last = (0..CpuSet::count()).rfind(|cpu| allowed.is_set(*cpu).unwrap_or(false));
     let mut one = CpuSet::new();
@@ -31,10 +31,10 @@ pub fn to_one_processor() {
     }
 }
 
-/// Moves a node to the processors that `to_one_processor` left free, as if it were a machine of its own: hundreds of processes
+/// Moves a node to the processors that `pin_to_one_cpu` left free, as if it were a machine of its own: hundreds of processes
 /// take a second of processor time to die, which a lost machine does not take from the others. What the others are connected to
 /// dies first.
-pub fn to_other_processors(node: &Node) {
+pub fn move_to_other_cpus(node: &Node) {
     let mut others = CpuSet::new();
     let busy = sched_getaffinity(Pid::from_raw(0)).expect("the processors allowed here are told");
     for cpu in 0..CpuSet::count() {
@@ -47,8 +47,8 @@ pub fn to_other_processors(node: &Node) {
         let _ = sched_setaffinity(Pid::from_raw(process.pid), &others);
         if process.title().contains("walsender") {
             let pid = process.pid.to_string();
-            let urged = Command::new("chrt").args(["-f", "-p", "1", &pid]).status();
-            assert!(urged.expect("chrt runs").success(), "{}", process.title());
+            let status = Command::new("chrt").args(["-f", "-p", "1", &pid]).status();
+            assert!(status.expect("chrt runs").success(), "{}", process.title());
         }
     }
 }
@@ -81,7 +81,7 @@ pub struct CpuLoad {
 
 impl CpuLoad {
     /// Begins it; queries go to `primary`.
-    pub async fn begin(load: Load, cluster: &TestCluster, primary: usize) -> Self {
+    pub async fn start(load: Load, cluster: &TestCluster, primary: usize) -> Self {
         let mut clients = JoinSet::new();
         let mut session = None;
         match load {
@@ -102,7 +102,7 @@ impl CpuLoad {
             }
             Load::Processes(count) => {
                 let file = cluster.dir().join("burden");
-                session = Some(begin_session(&format!(
+                session = Some(spawn_session(&format!(
                     "for i in $(seq {count}); do while :; do :; done & done; \
                      while :; do dd if=/dev/zero of='{}' bs=1M count=64 conv=fsync; done",
                     file.display()
@@ -116,7 +116,7 @@ impl CpuLoad {
     }
 }
 
-fn begin_session(script: &str) -> Child {
+fn spawn_session(script: &str) -> Child {
     let mut shell = Command::new("setsid");
     shell.args(["sh", "-c", script]).stdin(Stdio::null());
     shell.stdout(Stdio::null()).stderr(Stdio::null());

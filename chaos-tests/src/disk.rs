@@ -1,6 +1,6 @@
 //! A small disk of its own for a node's data: an ext4 image on a loop device, which can be filled and made read-only.
 
-use crate::cluster::give_to_postgres;
+use crate::cluster::chown_to_postgres;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -41,13 +41,13 @@ impl Drop for Stall<'_> {
 
 impl Disk {
     /// Makes and mounts one of so many MiB.
-    pub fn make(image: PathBuf, at: PathBuf, mib: u64) -> Self {
+    pub fn create(image: PathBuf, at: PathBuf, mib: u64) -> Self {
         std::fs::create_dir_all(&at).expect("the mount point is made");
         let file = std::fs::File::create(&image).expect("the image is made");
         file.set_len(mib << 20).expect("the image has its size");
         run("mkfs.ext4", &["-q", "-m", "0", &text(&image)]);
         run("mount", &["-o", "loop", &text(&image), &text(&at)]);
-        give_to_postgres(&at);
+        chown_to_postgres(&at);
         Self { at, image }
     }
 
@@ -58,8 +58,8 @@ impl Disk {
         // What is freed meanwhile is taken too; the last piece is as small as a block.
         for size in [16 << 20, 1 << 20, 64 << 10, 4 << 10_u64] {
             loop {
-                let begun = std::fs::metadata(&ballast).map_or(0, |file| file.len());
-                let (from, size) = (begun.to_string(), size.to_string());
+                let length = std::fs::metadata(&ballast).map_or(0, |file| file.len());
+                let (from, size) = (length.to_string(), size.to_string());
                 let taken = Command::new("fallocate")
                     .args(["-o", &from, "-l", &size, &ballast])
                     .output();
@@ -70,9 +70,9 @@ impl Disk {
             }
         }
         assert!(
-            self.room() < 1 << 20,
+            self.available_bytes() < 1 << 20,
             "{} bytes are left of a full disk",
-            self.room()
+            self.available_bytes()
         );
     }
 
@@ -131,7 +131,7 @@ impl Disk {
     }
 
     /// Bytes left for PostgreSQL.
-    pub fn room(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         let stat = nix::sys::statvfs::statvfs(&self.at).expect("the disk is there");
         stat.blocks_available() * stat.fragment_size()
     }
@@ -158,6 +158,6 @@ fn run(program: &str, arguments: &[&str]) {
         .args(arguments)
         .output()
         .expect("the tool runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
 }

@@ -15,7 +15,7 @@ pub struct Freezer {
 
 impl Freezer {
     /// Puts every process of a node into a group of its own. `None` where control groups cannot be made.
-    pub fn around(node_dir: &Path) -> Option<Self> {
+    pub fn for_node(node_dir: &Path) -> Option<Self> {
         let root = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]
             .map(PathBuf::from)
             .into_iter()
@@ -24,12 +24,12 @@ impl Freezer {
         let dir = root.join(format!("matriarch{label}"));
         std::fs::create_dir(&dir).ok()?;
         let freezer = Self { dir, root };
-        freezer.take(node_dir);
+        freezer.add_processes(node_dir);
         freezer.dir.join("cgroup.freeze").exists().then_some(freezer)
     }
 
     /// Takes in what has been started meanwhile by a process outside.
-    pub fn take(&self, node_dir: &Path) {
+    pub fn add_processes(&self, node_dir: &Path) {
         let inside = self.pids();
         for process in processes::of(node_dir) {
             if !inside.contains(&process.pid) {

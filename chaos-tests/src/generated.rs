@@ -1,7 +1,7 @@
 //! Runs nodes on the files of `matriarch init`, with other paths and ports.
 
 use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
-use crate::cluster::give_to_postgres;
+use crate::cluster::chown_to_postgres;
 use crate::node::{Node, matriarch};
 use crate::node_file::PASSWORD;
 use crate::rest::Credentials;
@@ -52,7 +52,7 @@ pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> 
     line.extend(cluster.nodes.iter().map(|node| format!(" {}", node.ip)));
     let (code, text) = matriarch(&line.split_whitespace().collect::<Vec<_>>()).await;
     assert_eq!(code, 0, "{line}: {text}");
-    let tls = trusting(&authority(&cluster)).expect("init writes a CA certificate");
+    let tls = tls_config(&ca_file(&cluster)).expect("init writes a CA certificate");
     for node in &mut cluster.nodes {
         let mut file = on_loopback(&output, node).expect("the files of init are copied");
         edit(&mut file);
@@ -62,7 +62,7 @@ pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> 
 }
 
 /// The CA certificate of such a cluster.
-pub fn authority(cluster: &TestCluster) -> PathBuf {
+pub fn ca_file(cluster: &TestCluster) -> PathBuf {
     cluster.dir().join("init/ca.crt")
 }
 
@@ -106,7 +106,7 @@ pub fn copy_files(output: &Path, node: &Node, edit: impl Fn(String) -> String) -
         let copy = node.dir.join(entry.file_name());
         fs::write(&copy, edit(text))?;
         fs::set_permissions(&copy, entry.metadata()?.permissions())?;
-        give_to_postgres(&copy);
+        chown_to_postgres(&copy);
     }
     let mut file: Value =
         serde_saphyr::from_str(&fs::read_to_string(node.file())?).expect("init writes YAML");
@@ -130,7 +130,7 @@ pub fn write_node_file(node: &mut Node, file: &Value, tls: &Arc<ClientConfig>) -
 }
 
 /// A TLS configuration that trusts the CA certificates in this file.
-pub fn trusting(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
+pub fn tls_config(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&fs::read(authorities)?).flatten());
     let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))

@@ -9,7 +9,7 @@
 //!        Node   Node   Node       start, kill, freeze, wipe; every fault waits for its witness
 //!          |      |      |
 //!        daemon, guard, PostgreSQL           Writer (goes where writes are accepted)
-//!                                            Pinned (stays with one node whatever happens)
+//!                                            PinnedWriter (stays with one node whatever happens)
 //!                                                 \        /
 //!                                                  oracle: lost, repeated, holes, overlaps, gap
 //! ```
@@ -38,13 +38,11 @@ pub mod certificate;
 pub mod chaos;
 pub mod clients;
 pub mod cluster;
-pub mod companions;
+pub mod connections;
 pub mod cpu_load;
-pub mod crowd;
 pub mod disk;
 pub mod freezer;
 pub mod generated;
-pub mod lone_proxy;
 pub mod node;
 pub mod node_file;
 pub mod oracle;
@@ -53,18 +51,20 @@ pub mod postgres;
 pub mod processes;
 pub mod rest;
 pub mod s3;
-pub mod sink;
+pub mod standalone_proxy;
+pub mod stub_server;
 mod sys;
+pub mod third_party;
 pub mod watchdog_device;
 pub mod writer;
 
 pub use clients::Clients;
-pub use cluster::{FORM_S, TestCluster};
+pub use cluster::{STARTUP_S, TestCluster};
 pub use disk::Disk;
 pub use node::Node;
 pub use node_file::Options;
 pub use oracle::Verdict;
-pub use writer::{Pinned, Writer};
+pub use writer::{PinnedWriter, Writer};
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};

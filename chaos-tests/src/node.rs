@@ -53,7 +53,7 @@ pub struct Node {
     /// How a daemon of this node has crashed.
     fatal_exit: Option<ExitStatus>,
     pgbouncer: Option<Child>,
-    home: Option<Box<dyn NodeHost>>,
+    host: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
     pub(crate) is_service: bool,
 }
@@ -64,7 +64,7 @@ impl Node {
         ip: Ipv4Addr,
         dir: PathBuf,
         data_dir: PathBuf,
-        home: Option<Box<dyn NodeHost>>,
+        host: Option<Box<dyn NodeHost>>,
     ) -> Self {
         Self {
             rest: RestApi::new(name.clone(), ip),
@@ -77,7 +77,7 @@ impl Node {
             daemon: None,
             fatal_exit: None,
             pgbouncer: None,
-            home,
+            host,
             is_service: false,
         }
     }
@@ -97,7 +97,7 @@ impl Node {
         if file.exists() && self.pgbouncer.is_none() {
             let binary = generated::pgbouncer_binary().expect(generated::NO_PGBOUNCER);
             // A host's prefix changes the user itself.
-            let user = crate::cluster::postgres_ids().filter(|_| self.home.is_none());
+            let user = crate::cluster::postgres_ids().filter(|_| self.host.is_none());
             let log = self.dir.with_extension("pgbouncer.log");
             self.pgbouncer = Some(self.spawn(&binary, user.map(|_| "--user=postgres"), &file, &log));
         }
@@ -114,7 +114,7 @@ impl Node {
             .append(true)
             .open(log)
             .expect("log file opens");
-        let mut words = self.home.as_ref().map_or_else(Vec::new, |home| home.prefix());
+        let mut words = self.host.as_ref().map_or_else(Vec::new, |host| host.prefix());
         if self.is_service {
             words.push("setsid".to_owned());
         }
@@ -128,8 +128,8 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log file handle"))
             .stderr(log);
-        let child = match &self.home {
-            Some(home) => home.spawn(command),
+        let child = match &self.host {
+            Some(host) => host.spawn(command),
             None => command.spawn(),
         };
         child.expect("the process starts")
@@ -138,9 +138,9 @@ impl Node {
     /// The binary that the next daemon runs.
     pub fn binary(&self) -> PathBuf {
         let shared = || {
-            self.home
+            self.host
                 .as_ref()
-                .map_or_else(matriarch_binary, |home| home.binary())
+                .map_or_else(matriarch_binary, |host| host.binary())
         };
         self.installed.clone().unwrap_or_else(shared)
     }
@@ -189,7 +189,7 @@ impl Node {
         logged.or(self.fatal_exit.map(|status| status.to_string()))
     }
 
-    fn note_exit(&mut self, status: ExitStatus) {
+    fn record_exit(&mut self, status: ExitStatus) {
         if matches!(
             status.signal(),
             Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGILL)
@@ -226,7 +226,7 @@ impl Node {
             .try_wait()
             .expect("the daemon can be waited for")?;
         self.daemon = None;
-        self.note_exit(status);
+        self.record_exit(status);
         Some(status)
     }
 
@@ -293,7 +293,7 @@ impl Node {
     }
 
     /// Kills every process of the node as one crash.
-    pub fn kill_whole(&mut self) {
+    pub fn kill_all(&mut self) {
         let killed = processes::kill_all_of(&self.dir);
         assert!(
             killed > 0,
@@ -332,7 +332,7 @@ impl Node {
     /// Takes note that the daemon was killed.
     pub fn reap(&mut self) {
         if let Some(mut child) = self.daemon.take() {
-            self.note_exit(child.wait().expect("a killed daemon can be waited for"));
+            self.record_exit(child.wait().expect("a killed daemon can be waited for"));
         }
     }
 

@@ -53,7 +53,7 @@ pub struct Options {
     /// Words before the daemon's command line, such as `setpriv`; in a testbed.
     pub prefix: Vec<&'static str>,
     /// PostgreSQL listens on every address of its node, not on the node's own alone.
-    pub everywhere: bool,
+    pub listen_on_all: bool,
     /// Daemons are started as systemd starts them, each as the first process of a session: the kernel shares out processors by
     /// session.
     pub services: bool,
@@ -81,7 +81,7 @@ impl Default for Options {
             shared_parameters: Vec::new(),
             use_slots: true,
             prefix: Vec::new(),
-            everywhere: false,
+            listen_on_all: false,
             services: false,
         }
     }
@@ -89,7 +89,7 @@ impl Default for Options {
 
 impl Options {
     /// For tests in which nothing but what they do may move primacy: a lease that a busy machine does not miss.
-    pub fn calm() -> Self {
+    pub fn long_lease() -> Self {
         Self {
             ttl: 6.0,
             ..Self::default()
@@ -101,16 +101,16 @@ impl Options {
         Self {
             synchronous_mode: Some(mode),
             dcs: vec!["fence_after: 2500ms".to_owned()],
-            ..Self::calm()
+            ..Self::long_lease()
         }
     }
 
     /// Servers that keep no more than a file or two of the log that nobody asked them to keep.
-    pub fn short_log() -> Self {
+    pub fn low_wal_retention() -> Self {
         Self {
             parameters: vec!["max_wal_size: 32MB", "min_wal_size: 32MB"],
             shared_parameters: vec!["wal_keep_size: 16MB"],
-            ..Self::calm()
+            ..Self::long_lease()
         }
     }
 
@@ -236,7 +236,7 @@ impl NodeFileInputs<'_> {
             ip, dir, data_dir, ..
         } = self;
         let (dir, data_dir) = (dir.display(), data_dir.display());
-        let listen = if self.options.everywhere {
+        let listen = if self.options.listen_on_all {
             "0.0.0.0".to_owned()
         } else {
             ip.to_string()

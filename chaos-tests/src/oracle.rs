@@ -24,7 +24,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Fails when something is wrong that no mode allows.
-    pub fn demand_sound(&self) {
+    pub fn assert_consistent(&self) {
         assert!(
             self.acked > 0,
             "no row was acknowledged: the test has shown nothing"
@@ -47,8 +47,8 @@ impl Verdict {
     }
 
     /// Fails also when an acknowledged row is gone.
-    pub fn demand_nothing_lost(&self) {
-        self.demand_sound();
+    pub fn assert_nothing_lost(&self) {
+        self.assert_consistent();
         assert!(
             self.lost.is_empty(),
             "{} acknowledged rows lost: {:?}",
@@ -77,7 +77,7 @@ fn head<T: Clone>(all: &[T]) -> Vec<T> {
 }
 
 /// Reads the rows on a node and judges what the clients were told.
-pub async fn judge(cluster: &TestCluster, node: usize, writes: &[Write]) -> Verdict {
+pub async fn verify(cluster: &TestCluster, node: usize, writes: &[Write]) -> Verdict {
     let text = cluster.nodes[node]
         .postgres
         .sql(
@@ -97,11 +97,11 @@ pub async fn judge(cluster: &TestCluster, node: usize, writes: &[Write]) -> Verd
             )
         })
         .collect();
-    weigh(&found, writes)
+    check_rows(&found, writes)
 }
 
 /// Judges the rows that were found against what the clients were told.
-pub fn weigh(found: &HashMap<(i32, i64), u32>, writes: &[Write]) -> Verdict {
+pub fn check_rows(found: &HashMap<(i32, i64), u32>, writes: &[Write]) -> Verdict {
     let acked: Vec<&Write> = writes.iter().filter(|write| write.is_acked()).collect();
     let exists = |write: &Write| found.contains_key(&(write.writer, write.seq));
     let lost: Vec<Write> = acked
@@ -151,8 +151,8 @@ fn overlaps(acked: &[&Write]) -> Vec<(Write, Write)> {
     }
     let mut found = Vec::new();
     for write in acked {
-        let younger = firsts.range(timeline(write) + 1..).map(|(_, first)| *first);
-        let superseded = younger.min_by_key(|first| first.ended);
+        let newer = firsts.range(timeline(write) + 1..).map(|(_, first)| *first);
+        let superseded = newer.min_by_key(|first| first.ended);
         if let Some(first) = superseded
             && (write.sent > first.ended || write.ended > first.ended + LATE_NS)
         {
@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn a_clean_failover_has_no_violations() {
         let writes = [ack(0, 1, 1, 0, 2), ack(0, 1, 2, 3, 5), ack(1, 3, 3, 500, 502)];
-        let verdict = weigh(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes);
-        verdict.demand_nothing_lost();
+        let verdict = check_rows(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes);
+        verdict.assert_nothing_lost();
         assert_eq!(verdict.acked, 3);
         assert!((gap_s(&writes, 4_000_000) - 0.497).abs() < 1e-9);
     }
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn the_old_primary_acknowledging_after_the_new_one_is_an_overlap() {
         let writes = [ack(0, 1, 1, 0, 2), ack(1, 3, 2, 100, 102), ack(0, 1, 3, 103, 104)];
-        let verdict = weigh(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes);
+        let verdict = check_rows(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes);
         assert_eq!(verdict.overlaps.len(), 1);
         assert_eq!(verdict.overlaps[0].0.seq, 3);
     }
@@ -230,21 +230,28 @@ mod tests {
     #[test]
     fn a_commit_spanning_a_failover_is_an_overlap_unless_within_the_tolerance() {
         let writes = |ended| [ack(0, 1, 1, 90, ended), ack(1, 3, 2, 100, 102)];
-        assert!(weigh(&rows(&[(1, 1), (2, 1)]), &writes(110)).overlaps.is_empty());
-        assert_eq!(weigh(&rows(&[(1, 1), (2, 1)]), &writes(900)).overlaps.len(), 1);
+        assert!(
+            check_rows(&rows(&[(1, 1), (2, 1)]), &writes(110))
+                .overlaps
+                .is_empty()
+        );
+        assert_eq!(
+            check_rows(&rows(&[(1, 1), (2, 1)]), &writes(900)).overlaps.len(),
+            1
+        );
     }
 
     #[test]
     fn two_writers_on_one_timeline_are_an_overlap() {
         let writes = [ack(0, 2, 1, 0, 2), ack(1, 2, 2, 3, 5)];
-        assert_eq!(weigh(&rows(&[(1, 1), (2, 1)]), &writes).overlaps.len(), 1);
+        assert_eq!(check_rows(&rows(&[(1, 1), (2, 1)]), &writes).overlaps.len(), 1);
     }
 
     #[test]
     fn failover_and_failback_are_not_an_overlap() {
         let writes = [ack(0, 1, 1, 0, 2), ack(1, 2, 2, 10, 12), ack(0, 3, 3, 20, 22)];
         assert!(
-            weigh(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes)
+            check_rows(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes)
                 .overlaps
                 .is_empty()
         );
@@ -253,15 +260,15 @@ mod tests {
     #[test]
     fn the_newest_rows_may_be_lost_but_never_one_in_the_middle() {
         let writes = [ack(0, 1, 1, 0, 2), ack(0, 1, 2, 3, 5), ack(0, 1, 3, 6, 8)];
-        let tail = weigh(&rows(&[(1, 1), (2, 1)]), &writes);
+        let tail = check_rows(&rows(&[(1, 1), (2, 1)]), &writes);
         assert_eq!((tail.lost.len(), tail.holes.len()), (1, 0));
-        let middle = weigh(&rows(&[(1, 1), (3, 1)]), &writes);
+        let middle = check_rows(&rows(&[(1, 1), (3, 1)]), &writes);
         assert_eq!((middle.lost.len(), middle.holes.len()), (1, 1));
     }
 
     #[test]
     fn a_row_that_exists_twice_is_found() {
-        let verdict = weigh(&rows(&[(1, 2)]), &[ack(0, 1, 1, 0, 2)]);
+        let verdict = check_rows(&rows(&[(1, 2)]), &[ack(0, 1, 1, 0, 2)]);
         assert_eq!(verdict.repeated, vec![(1, 1)]);
     }
 }

@@ -37,8 +37,8 @@ pub fn bin_dir() -> PathBuf {
 
 /// The major version of those programs.
 pub fn major() -> u32 {
-    let said = run("postgres", &["--version"]);
-    let number = said
+    let output = run("postgres", &["--version"]);
+    let number = output
         .split(|letter: char| !letter.is_ascii_digit())
         .find(|part| !part.is_empty());
     number.and_then(|number| number.parse().ok()).expect("a version")
@@ -70,12 +70,12 @@ pub fn newer_major() -> Option<u32> {
 
 /// Whether a pgBackRest is installed that supports those programs; if not, the test is reported as skipped.
 pub fn has_pgbackrest() -> bool {
-    let said = Command::new("pgbackrest")
+    let output = Command::new("pgbackrest")
         .arg("version")
         .output()
-        .map(|said| said.stdout)
+        .map(|output| output.stdout)
         .unwrap_or_default();
-    let minor = String::from_utf8_lossy(&said)
+    let minor = String::from_utf8_lossy(&output)
         .trim()
         .split('.')
         .nth(1)
@@ -165,8 +165,8 @@ pub fn start(data_dir: &Path, options: &str) {
         "pg_ctl",
         &["-D", &dir, "-l", &log, "-o", options, "-w", "-t", "30", "start"],
     ) {
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
-        panic!("PostgreSQL in {dir} cannot be started: {text}\n{said}");
+        let output = std::fs::read_to_string(&log).unwrap_or_default();
+        panic!("PostgreSQL in {dir} cannot be started: {text}\n{output}");
     }
 }
 

@@ -72,17 +72,17 @@ impl RestApi {
     }
 
     /// The same, and nothing older than this question.
-    pub async fn latest(&self, path: &str) -> Option<(u16, String)> {
-        self.endpoint().latest(path).await
+    pub async fn get_latest(&self, path: &str) -> Option<(u16, String)> {
+        self.endpoint().get_latest(path).await
     }
 
     /// Sends a request with a JSON body: status and body of the response, or why there is none.
-    pub async fn send(&self, method: &str, path: &str, body: &str) -> Result<(u16, String), Silence> {
+    pub async fn send(&self, method: &str, path: &str, body: &str) -> Result<(u16, String), RequestError> {
         self.endpoint().send(method, path, body).await
     }
 
     /// Sends an order with a JSON body: status and body of the answer.
-    pub async fn order(&self, method: &str, path: &str, body: &str) -> (u16, String) {
+    pub async fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let answer = self.send(method, path, body).await;
         answer.unwrap_or_else(|why| panic!("{} does not answer {method} {path}: {why}", self.node))
     }
@@ -143,8 +143,8 @@ pub async fn get(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
 }
 
 /// The same, and nothing older than this question, whichever node a change went through.
-pub async fn latest(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
-    Endpoint::plain(ip, port).latest(path).await
+pub async fn get_latest(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
+    Endpoint::plain(ip, port).get_latest(path).await
 }
 
 /// Status and body of a request that changes something, which may take its time; or why there is no answer.
@@ -154,12 +154,12 @@ pub async fn send(
     method: &str,
     path: &str,
     body: &str,
-) -> Result<(u16, String), Silence> {
+) -> Result<(u16, String), RequestError> {
     Endpoint::plain(ip, port).send(method, path, body).await
 }
 
 /// Why a node did not answer.
-pub type Silence = Box<dyn std::error::Error + Send + Sync>;
+pub type RequestError = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone, Copy)]
 struct Endpoint<'a> {
@@ -178,16 +178,16 @@ impl Endpoint<'_> {
     }
 
     async fn get(self, path: &str) -> Option<(u16, String)> {
-        let talk = self.exchange("GET", path, "", None);
-        tokio::time::timeout(DEADLINE, talk).await.ok()?.ok()
+        let exchange = self.exchange("GET", path, "", None);
+        tokio::time::timeout(DEADLINE, exchange).await.ok()?.ok()
     }
 
-    async fn latest(self, path: &str) -> Option<(u16, String)> {
-        let talk = self.exchange("GET", path, "", Some("no-cache"));
-        tokio::time::timeout(SEND_DEADLINE, talk).await.ok()?.ok()
+    async fn get_latest(self, path: &str) -> Option<(u16, String)> {
+        let exchange = self.exchange("GET", path, "", Some("no-cache"));
+        tokio::time::timeout(SEND_DEADLINE, exchange).await.ok()?.ok()
     }
 
-    async fn send(self, method: &str, path: &str, body: &str) -> Result<(u16, String), Silence> {
+    async fn send(self, method: &str, path: &str, body: &str) -> Result<(u16, String), RequestError> {
         tokio::time::timeout(SEND_DEADLINE, self.exchange(method, path, body, None)).await?
     }
 
@@ -197,7 +197,7 @@ impl Endpoint<'_> {
         path: &str,
         body: &str,
         cache_control: Option<&str>,
-    ) -> Result<(u16, String), Silence> {
+    ) -> Result<(u16, String), RequestError> {
         let Self {
             ip,
             port,
@@ -229,7 +229,7 @@ impl Endpoint<'_> {
 async fn round_trip(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: hyper::Request<Full<Bytes>>,
-) -> Result<(u16, String), Silence> {
+) -> Result<(u16, String), RequestError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // The task ends with the connection, which ends with `sender`.
     tokio::spawn(connection);

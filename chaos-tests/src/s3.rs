@@ -89,7 +89,7 @@ impl S3Server {
             ) && std::net::TcpStream::connect((ip, port)).is_ok()
         };
         cluster
-            .until("the S3 server has a bucket", crate::FORM_S, has_bucket)
+            .until("the S3 server has a bucket", crate::STARTUP_S, has_bucket)
             .await;
         server
     }

@@ -11,8 +11,8 @@ static NO_LOG_FLUSH: u32 = 2;
 /// From now on this file system writes nothing more: what was synced stays, the rest is gone.
 pub fn cut_power(root: &File) -> io::Result<()> {
     // SAFETY: the descriptor is open for the whole call and the argument is a valid pointer to the u32 it reads.
-    let answer = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &raw const NO_LOG_FLUSH) };
-    if answer == 0 {
+    let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &raw const NO_LOG_FLUSH) };
+    if result == 0 {
         Ok(())
     } else {
         Err(io::Error::last_os_error())
@@ -26,7 +26,7 @@ const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 /// A socket that reads and writes whole frames at a device of the calling thread's network, without waiting. Each frame
 /// has the 10 bytes before it that say which checksum and which cut into segments the sender left to its device, so
 /// that they can be left to the next one.
-pub fn frames(device: &str) -> io::Result<OwnedFd> {
+pub fn packet_socket(device: &str) -> io::Result<OwnedFd> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
@@ -34,7 +34,7 @@ pub fn frames(device: &str) -> io::Result<OwnedFd> {
         let on: libc::c_int = 1;
         let size = libc::socklen_t::try_from(size_of_val(&on)).map_err(io::Error::other)?;
         // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a living integer.
-        let answer = unsafe {
+        let result = unsafe {
             libc::setsockopt(
                 socket.as_fd().as_raw_fd(),
                 libc::SOL_PACKET,
@@ -43,7 +43,7 @@ pub fn frames(device: &str) -> io::Result<OwnedFd> {
                 size,
             )
         };
-        if answer != 0 {
+        if result != 0 {
             return Err(io::Error::last_os_error());
         }
     }
@@ -59,8 +59,8 @@ pub fn frames(device: &str) -> io::Result<OwnedFd> {
     };
     let size = libc::socklen_t::try_from(size_of_val(&address)).map_err(io::Error::other)?;
     // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a living address.
-    let answer = unsafe { libc::bind(socket.as_fd().as_raw_fd(), (&raw const address).cast(), size) };
-    if answer == 0 {
+    let result = unsafe { libc::bind(socket.as_fd().as_raw_fd(), (&raw const address).cast(), size) };
+    if result == 0 {
         Ok(socket)
     } else {
         Err(io::Error::last_os_error())

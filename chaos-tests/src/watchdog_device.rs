@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_millis(2);
 
 /// What the device has seen. Times are nanoseconds of the boot-time clock.
 #[derive(Clone, Debug, Default)]
-pub struct AgedReport {
+pub struct Activity {
     /// It runs, with this timeout.
     pub timeout_ns: Option<u64>,
     /// When it was fed.
@@ -30,7 +30,7 @@ pub struct AgedReport {
 
 /// The device of one node.
 pub struct WatchdogDevice {
-    seen: Arc<Mutex<AgedReport>>,
+    activity: Arc<Mutex<Activity>>,
     stop: Arc<AtomicBool>,
     task: Option<JoinHandle<()>>,
 }
@@ -46,27 +46,27 @@ impl WatchdogDevice {
             .custom_flags(nix::libc::O_NONBLOCK)
             .open(path)
             .expect("the pipe of the watchdog opens");
-        let seen = Arc::new(Mutex::new(AgedReport::default()));
+        let activity = Arc::new(Mutex::new(Activity::default()));
         let stop = Arc::new(AtomicBool::new(false));
         let device = Device {
             pipe,
             node_dir: node_dir.to_owned(),
-            seen: Arc::clone(&seen),
+            activity: Arc::clone(&activity),
         };
         let task = std::thread::spawn({
             let stop = Arc::clone(&stop);
             move || device.run(&stop)
         });
         Self {
-            seen,
+            activity,
             stop,
             task: Some(task),
         }
     }
 
     /// What it has seen so far.
-    pub fn seen(&self) -> AgedReport {
-        self.seen.lock().unwrap().clone()
+    pub fn activity(&self) -> Activity {
+        self.activity.lock().unwrap().clone()
     }
 }
 
@@ -82,7 +82,7 @@ impl Drop for WatchdogDevice {
 struct Device {
     pipe: File,
     node_dir: PathBuf,
-    seen: Arc<Mutex<AgedReport>>,
+    activity: Arc<Mutex<Activity>>,
 }
 
 impl Device {
@@ -91,44 +91,45 @@ impl Device {
             let mut bytes = [0; 4096];
             let length = self.pipe.read(&mut bytes).unwrap_or(0);
             let now = boot_ns();
-            let mut seen = self.seen.lock().unwrap();
+            let mut activity = self.activity.lock().unwrap();
             let text = String::from_utf8_lossy(&bytes[..length]).into_owned();
-            hear(&mut seen, &text, now);
-            if seen.timeout_ns.is_some_and(|timeout| {
-                seen.fed
+            handle_input(&mut activity, &text, now);
+            if activity.timeout_ns.is_some_and(|timeout| {
+                activity
+                    .fed
                     .last()
                     .is_some_and(|last| now.saturating_sub(*last) > timeout)
             }) {
-                seen.timeout_ns = None;
-                drop(seen);
+                activity.timeout_ns = None;
+                drop(activity);
                 processes::kill_all_of(&self.node_dir);
-                self.seen.lock().unwrap().resets.push(boot_ns());
+                self.activity.lock().unwrap().resets.push(boot_ns());
             } else {
-                drop(seen);
+                drop(activity);
             }
             std::thread::sleep(TICK);
         }
     }
 }
 
-fn hear(seen: &mut AgedReport, text: &str, now: u64) {
+fn handle_input(activity: &mut Activity, text: &str, now: u64) {
     let mut rest = text;
-    while let Some(word) = rest.chars().next() {
-        rest = &rest[word.len_utf8()..];
-        match word {
+    while let Some(command) = rest.chars().next() {
+        rest = &rest[command.len_utf8()..];
+        match command {
             'C' => {
                 let (setting, after) = rest.split_once('\n').unwrap_or((rest, ""));
                 let seconds = setting
                     .strip_prefix("timeout=")
                     .and_then(|s| s.parse::<u64>().ok());
-                seen.timeout_ns = Some(1_000_000_000 * seconds.expect("Ctimeout=N"));
-                seen.fed.push(now);
+                activity.timeout_ns = Some(1_000_000_000 * seconds.expect("Ctimeout=N"));
+                activity.fed.push(now);
                 rest = after;
             }
-            '1' => seen.fed.push(now),
+            '1' => activity.fed.push(now),
             'V' => {
-                seen.timeout_ns = None;
-                seen.disarmed.push(now);
+                activity.timeout_ns = None;
+                activity.disarmed.push(now);
             }
             other => panic!("the watchdog was told {other:?}"),
         }

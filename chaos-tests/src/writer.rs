@@ -140,7 +140,7 @@ impl Writer {
     }
 
     /// Waits until writes flow: so many rows sent from now on are acknowledged.
-    pub async fn await_flow(&self, cluster: &TestCluster, rows: usize, deadline_s: u64) {
+    pub async fn await_writes(&self, cluster: &TestCluster, rows: usize, deadline_s: u64) {
         let since = boot_ns();
         let what = format!("{rows} more acknowledged rows");
         cluster
@@ -155,11 +155,11 @@ impl Writer {
 }
 
 /// A client that knows one node only and keeps asking it to write, whatever the node is.
-pub struct Pinned {
+pub struct PinnedWriter {
     running: Running,
 }
 
-impl Pinned {
+impl PinnedWriter {
     /// One for every node that holds data.
     pub fn start_all(cluster: &TestCluster) -> Vec<Self> {
         (0..cluster.nodes.len())
@@ -215,7 +215,7 @@ impl Running {
             connections: AtomicUsize::new(0),
             writes: Mutex::new(Vec::new()),
         });
-        let task = tokio::spawn(write_on(writer, hosts, is_pinned, pace, Arc::clone(&shared)));
+        let task = tokio::spawn(write_loop(writer, hosts, is_pinned, pace, Arc::clone(&shared)));
         Self { shared, task }
     }
 
@@ -231,7 +231,7 @@ impl Running {
 }
 
 /// One client's life. A pinned one stays connected to a server that refuses.
-async fn write_on(
+async fn write_loop(
     writer: i32,
     hosts: Vec<(usize, Config)>,
     is_pinned: bool,
@@ -239,14 +239,14 @@ async fn write_on(
     shared: Arc<Shared>,
 ) {
     let mut seq = 0;
-    let mut patience = CONNECT_DEADLINE;
+    let mut timeout = CONNECT_DEADLINE;
     while !shared.stop.load(Ordering::SeqCst) {
-        let Some(session) = Session::open(&hosts, is_pinned, patience).await else {
-            patience = (patience * 2).min(16 * CONNECT_DEADLINE);
+        let Some(session) = Session::open(&hosts, is_pinned, timeout).await else {
+            timeout = (timeout * 2).min(16 * CONNECT_DEADLINE);
             tokio::time::sleep(RETRY).await;
             continue;
         };
-        patience = CONNECT_DEADLINE;
+        timeout = CONNECT_DEADLINE;
         shared.connections.fetch_add(1, Ordering::SeqCst);
         while !shared.stop.load(Ordering::SeqCst) {
             seq += 1;
@@ -275,10 +275,10 @@ struct Session {
 
 impl Session {
     /// Tries each host in turn, as libpq does; a pinned client takes its host as it is.
-    async fn open(hosts: &[(usize, Config)], is_pinned: bool, patience: Duration) -> Option<Self> {
+    async fn open(hosts: &[(usize, Config)], is_pinned: bool, timeout: Duration) -> Option<Self> {
         for (node, config) in hosts {
             let attempt = Self::connect(*node, config, is_pinned);
-            if let Ok(Some(session)) = tokio::time::timeout(patience, attempt).await {
+            if let Ok(Some(session)) = tokio::time::timeout(timeout, attempt).await {
                 return Some(session);
             }
         }

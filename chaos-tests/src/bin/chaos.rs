@@ -105,7 +105,7 @@ fn main() -> ExitCode {
 }
 
 fn check(arguments: &Arguments) -> Result<bool, Error> {
-    let mode = Mode::named(&arguments.mode).ok_or("--mode is async, on or quorum")?;
+    let mode = Mode::from_name(&arguments.mode).ok_or("--mode is async, on or quorum")?;
     let (kinds, actions) = selection(arguments)?;
     let profile = match (arguments.profile, arguments.sites, arguments.upgrade) {
         (ProfileName::Bare, 1, _) => Profile::Bare,
@@ -152,7 +152,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         actions,
         ttl_ms: matriarch_core::decide::lease::ttl_for_distance(arguments.round_trip.unwrap_or(0) * 5 / 4)
             .max(2_000),
-        loud: true,
+        verbose: true,
         upgrade: arguments.upgrade,
         is_soak: arguments.soak,
     };
@@ -209,12 +209,12 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         let chart = soak::chart(
             &outcome.resources,
             &outcome.acknowledged,
-            (outcome.begun, outcome.ended),
+            (outcome.started, outcome.ended),
         );
         std::fs::write(page.with_extension("svg"), chart)?;
     }
-    tell(&outcome, &page);
-    Ok(outcome.is_good())
+    print_result(&outcome, &page);
+    Ok(outcome.has_passed())
 }
 
 fn names() -> impl Iterator<Item = &'static str> {
@@ -279,15 +279,15 @@ fn keep_logs(testbed: &Testbed, arguments: &Arguments, page: &std::path::Path) {
     eprintln!("logs: {}", dir.display());
 }
 
-fn tell(outcome: &Run, page: &std::path::Path) {
+fn print_result(outcome: &Run, page: &std::path::Path) {
     for skipped in &outcome.skipped {
         println!("skipped: {skipped}");
     }
     for missed in &outcome.missed {
         println!("aimed at nothing: {missed}");
     }
-    for excused in &outcome.verdict.excused {
-        println!("known limit: {excused}");
+    for limit in &outcome.verdict.known_limits {
+        println!("known limit: {limit}");
     }
     for (what, value) in &outcome.verdict.counts {
         println!("{what}: {value}");
@@ -295,5 +295,5 @@ fn tell(outcome: &Run, page: &std::path::Path) {
     for violation in &outcome.verdict.violations {
         println!("VIOLATION: {violation}");
     }
-    println!("{}\npage: {}", outcome.sentence(), page.display());
+    println!("{}\npage: {}", outcome.summary(), page.display());
 }

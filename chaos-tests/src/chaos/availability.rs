@@ -22,7 +22,7 @@ pub(super) const NS: u64 = 1_000_000_000;
 const PRIMARY_BOUND_S: u64 = 15;
 pub(super) const STANDBY_BOUND_S: u64 = 8;
 /// Limit for a healthy cluster before a fault, and for a commit after it.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Twice the lease: by then, a failover has begun if it ever does.
 const OBSERVED: Duration = Duration::from_secs(4);
 
@@ -44,7 +44,7 @@ pub(super) async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Re
     testbed
         .violations
         .extend(violation.map(|violation| format!("{}: {violation}", fault.name())));
-    injected.witness += &format!(
+    injected.evidence += &format!(
         "; new sessions paused for {:.1} s",
         seconds(client.longest_pause())
     );
@@ -55,7 +55,7 @@ pub(super) async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Re
 pub async fn await_proven(testbed: &Testbed) -> Result<(usize, usize), Error> {
     poll(
         "members that have passed their self-tests",
-        PATIENCE,
+        WAIT_LIMIT,
         async || {
             let primary = super::inject_data::await_redundancy(testbed).await?;
             let status = testbed.cluster.nodes[primary].rest.get("/status").await;
@@ -161,7 +161,7 @@ impl Client {
 
     /// Waits for a commit after `since`, and returns its server.
     pub async fn await_commit(&self, since: u64) -> Result<String, Error> {
-        poll("a commit", PATIENCE, async || {
+        poll("a commit", WAIT_LIMIT, async || {
             Ok(self
                 .commits()
                 .pop()

@@ -184,6 +184,6 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), Error> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} {arguments:?}: {}", said.trim()).into())
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{program} {arguments:?}: {}", stderr.trim()).into())
 }

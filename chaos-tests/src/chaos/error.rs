@@ -31,12 +31,12 @@ pub enum Error {
         source: tokio_postgres::Error,
     },
     /// A condition did not become true in time.
-    #[error("timed out after {} s waiting for {what}{}", .patience.as_secs(), detail(.last.as_deref()))]
+    #[error("timed out after {} s waiting for {what}{}", .timeout.as_secs(), detail(.last.as_deref()))]
     Timeout {
         /// The condition.
         what: String,
         /// How long it was awaited.
-        patience: Duration,
+        timeout: Duration,
         /// Why the last attempt to evaluate it failed, if it did.
         last: Option<Box<Error>>,
     },

@@ -199,7 +199,7 @@ faults! {
 
 impl Fault {
     /// The fault of this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|fault| fault.name() == name)
     }
 
@@ -406,7 +406,7 @@ pub enum UndoStep {
     /// Set the node's wall clock right.
     SetClock(usize),
     /// Let a member in again that was taken out, as soon as the cluster can decide, and start it.
-    LetIn(RemovedMember),
+    Readmit(RemovedMember),
     /// The syncs of this program of the node are syncs again.
     Sync(usize, &'static str),
 }
@@ -419,11 +419,11 @@ pub struct InjectedFault {
     /// When it was proven, and when it was undone.
     pub since: u64,
     /// The proof.
-    pub witness: String,
+    pub evidence: String,
     /// Nodes it hit.
     pub nodes: Vec<usize>,
     /// Nodes that must not acknowledge a write one ttl later, for as long as it lasts: without a majority.
-    pub silent: Vec<usize>,
+    pub without_majority: Vec<usize>,
     /// Whether the cluster was paused meanwhile, so that a primary on these nodes may have had no deadline.
     pub overlaps_pause: bool,
     /// What undoes it.
@@ -432,21 +432,21 @@ pub struct InjectedFault {
 
 impl InjectedFault {
     /// A fault that has just been proven.
-    pub fn new(fault: Fault, nodes: Vec<usize>, witness: String, undo_steps: Vec<UndoStep>) -> Self {
+    pub fn new(fault: Fault, nodes: Vec<usize>, evidence: String, undo_steps: Vec<UndoStep>) -> Self {
         Self {
             fault,
             since: boot_ns(),
             overlaps_pause: false,
-            witness,
+            evidence,
             nodes,
-            silent: Vec::new(),
+            without_majority: Vec::new(),
             undo_steps,
         }
     }
 
     /// Undoes it. What it says is worth showing.
     pub async fn heal(&self, testbed: &mut Testbed) -> Vec<String> {
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         for step in &self.undo_steps {
             match step {
                 UndoStep::Start(node) => {
@@ -464,38 +464,40 @@ impl InjectedFault {
                 }
                 UndoStep::Thaw(node) => {
                     if let Err(error) = testbed.freezer(*node).and_then(|freezer| freezer.set(false)) {
-                        said.push(error.to_string());
+                        messages.push(error.to_string());
                     }
                     testbed.held[*node] = false;
                 }
-                UndoStep::Reconnect(name) => said.extend(message(testbed.network.heal(name))),
-                UndoStep::RemoveDelay => said.extend(inject_network::remove_delay(testbed)),
+                UndoStep::Reconnect(name) => messages.extend(message(testbed.network.heal(name))),
+                UndoStep::RemoveDelay => messages.extend(inject_network::remove_delay(testbed)),
                 UndoStep::Empty(node) => {
                     if let Ok(disk) = testbed.disk(*node) {
                         disk.empty();
                     }
                 }
-                UndoStep::Repair(node) => said.extend(message(inject_disk::repair(testbed, *node))),
-                UndoStep::StartDamaged(node) => said.push(inject_disk::start_damaged(testbed, *node).await),
-                UndoStep::LetIn(removed_member) => testbed.removed_members.push(*removed_member),
+                UndoStep::Repair(node) => messages.extend(message(inject_disk::repair(testbed, *node))),
+                UndoStep::StartDamaged(node) => {
+                    messages.push(inject_disk::start_damaged(testbed, *node).await)
+                }
+                UndoStep::Readmit(removed_member) => testbed.removed_members.push(*removed_member),
                 UndoStep::Sync(node, program) => {
                     testbed
                         .preload(*node)
-                        .map_or_else(|why| said.push(why.to_string()), |syncs| syncs.end(program));
+                        .map_or_else(|why| messages.push(why.to_string()), |syncs| syncs.end(program));
                     // Only the daemon's fault held it down.
                     if *program == "matriarch" {
                         testbed.held[*node] = false;
                     }
                     testbed.supervise();
                 }
-                UndoStep::SetClock(node) => said.extend(message(
+                UndoStep::SetClock(node) => messages.extend(message(
                     testbed
                         .preload(*node)
                         .and_then(|preload| preload.set_clock(0, 100)),
                 )),
             }
         }
-        said
+        messages
     }
 }
 

@@ -17,7 +17,7 @@ pub struct FinalState {
     /// All money.
     pub money: i64,
     /// Accounts that do not hold what the ledger says.
-    pub crooked: i64,
+    pub wrong_balances: i64,
     /// How often each numbered row is there.
     pub rows: HashMap<(i32, i64), u32>,
 }
@@ -47,7 +47,7 @@ pub async fn read(node: &Node) -> Result<FinalState, Error> {
     )
     .await?;
     let money = node.postgres.sql("SELECT sum(balance) FROM accounts").await?;
-    let crooked = node
+    let wrong_balances = node
         .postgres
         .sql(
             "SELECT count(*) FROM accounts AS a WHERE balance <> 100 \
@@ -74,7 +74,7 @@ pub async fn read(node: &Node) -> Result<FinalState, Error> {
             .map(|row| (number(&row[0]), row[1].parse().unwrap()))
             .collect(),
         money: number(&money),
-        crooked: number(&crooked),
+        wrong_balances: number(&wrong_balances),
         rows: rows
             .iter()
             .map(|row| {

@@ -39,12 +39,12 @@ impl Freezer {
 
     /// Freezes or thaws, and waits until the kernel says that it is done.
     pub fn set(&self, frozen: bool) -> Result<(), Error> {
-        let (order, wanted) = if frozen {
+        let (value, wanted) = if frozen {
             ("1", "frozen 1")
         } else {
             ("0", "frozen 0")
         };
-        std::fs::write(self.0.join("cgroup.freeze"), order)?;
+        std::fs::write(self.0.join("cgroup.freeze"), value)?;
         let end = boot_ns() + DEADLINE_NS;
         loop {
             let events = std::fs::read_to_string(self.0.join("cgroup.events"))?;

@@ -26,7 +26,7 @@ pub struct Call {
     /// When its answer came or was given up.
     pub end: u64,
     /// What became of it.
-    pub fate: OperationOutcome,
+    pub outcome: OperationOutcome,
     /// Timeline the server was writing, zero where it did not say.
     pub timeline: i32,
     /// How far that server's WAL was then, in bytes.
@@ -61,7 +61,7 @@ pub struct RegisterOp {
     /// The value that a compare-and-set put there; `None` is a read.
     pub wrote: Option<i64>,
     /// Value and version that the server showed; `None` when the comparison failed or no answer came.
-    pub saw: Option<(i64, i64)>,
+    pub observed: Option<(i64, i64)>,
 }
 
 /// A transfer between two accounts.
@@ -111,7 +111,7 @@ pub struct History {
     /// Numbered rows.
     pub rows: Vec<Write>,
     /// Commits that were acknowledged with a warning that no standby has them; they count as unknown.
-    pub unwaited: u64,
+    pub unreplicated: u64,
 }
 
 impl History {
@@ -121,13 +121,13 @@ impl History {
         let registers = self
             .registers
             .iter()
-            .filter(|op| op.wrote.is_some() && op.saw.is_some())
+            .filter(|op| op.wrote.is_some() && op.observed.is_some())
             .map(|op| &op.call);
         let transfers = self.transfers.iter().map(|transfer| &transfer.call);
         lists
             .chain(registers)
             .chain(transfers)
-            .filter(|call| call.fate == OperationOutcome::Ok)
+            .filter(|call| call.outcome == OperationOutcome::Ok)
             .cloned()
             .chain(self.rows.iter().filter_map(row_call))
             .collect()
@@ -143,7 +143,7 @@ fn row_call(row: &Write) -> Option<Call> {
         node: row.node,
         begin: row.sent,
         end: row.ended,
-        fate: OperationOutcome::Ok,
+        outcome: OperationOutcome::Ok,
         timeline,
         lsn: 0,
     })

@@ -5,7 +5,7 @@
 use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::inject_process::kill_nodes;
-use crate::chaos::inject_timing::ask_for;
+use crate::chaos::inject_timing::request_switchover;
 use crate::chaos::production::archive::{Archive, Condition};
 use crate::chaos::production::poll;
 use crate::chaos::testbed::{NODES, Testbed};
@@ -53,8 +53,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             let injected = fail_over(fault, testbed, primary).await;
             processes::thaw(pid);
             let injected = injected?;
-            let witness = format!("WAL receiver {pid} was in state T; {}", injected.witness);
-            Ok(InjectedFault { witness, ..injected })
+            let evidence = format!("WAL receiver {pid} was in state T; {}", injected.evidence);
+            Ok(InjectedFault { evidence, ..injected })
         }
         _ => {
             let before = archive(testbed).delayed();
@@ -67,8 +67,11 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             };
             archive(testbed).set(Condition::Normal)?;
             let (injected, delayed) = (injected?, archive(testbed).delayed() - before);
-            let witness = format!("{delayed} pgBackRest commands were delayed; {}", injected.witness);
-            Ok(InjectedFault { witness, ..injected })
+            let evidence = format!(
+                "{delayed} pgBackRest commands were delayed; {}",
+                injected.evidence
+            );
+            Ok(InjectedFault { evidence, ..injected })
         }
     }
 }
@@ -103,7 +106,7 @@ async fn fail_over(fault: Fault, testbed: &mut Testbed, primary: usize) -> Resul
         Ok(testbed.cluster.primary().await)
     })
     .await;
-    let witness = match elected {
+    let evidence = match elected {
         Ok(node) => {
             let took = crate::chaos::testbed::seconds(matriarch_base::clock::boot_ns() - injected.since);
             format!(
@@ -116,7 +119,7 @@ async fn fail_over(fault: Fault, testbed: &mut Testbed, primary: usize) -> Resul
             "the primary was killed, and no node took over".to_owned()
         }
     };
-    Ok(InjectedFault { witness, ..injected })
+    Ok(InjectedFault { evidence, ..injected })
 }
 
 /// Leaves five segments unarchived, and then changes the primary: by a switchover, by a crash, or by the loss of its data directory.
@@ -131,7 +134,7 @@ async fn slow_archive(
         testbed.cluster.nodes[primary].postgres.sql(switch).await?;
     }
     if pick.is_multiple_of(3) {
-        let answer = ask_for(testbed, primary, standby).await?;
+        let answer = request_switchover(testbed, primary, standby).await?;
         return Ok(InjectedFault::new(
             Fault::SlowArchive,
             vec![primary],
@@ -143,7 +146,7 @@ async fn slow_archive(
     if pick % 3 == 1 && testbed.cluster.primary().await.is_some() {
         fs::remove_dir_all(testbed.cluster.nodes[primary].data_dir()).map_err(Error::Io)?;
         injected
-            .witness
+            .evidence
             .push_str("; the old primary's data directory was removed");
     }
     Ok(injected)
@@ -155,18 +158,18 @@ async fn damaged_wal(testbed: &Testbed, primary: usize, standby: usize) -> Resul
     postgres.sql("SELECT pg_wal_replay_pause()").await?;
     let damaged = damage_record(testbed, primary, standby).await;
     let answer = match &damaged {
-        Ok(_) => ask_for(testbed, primary, standby)
+        Ok(_) => request_switchover(testbed, primary, standby)
             .await
             .unwrap_or_else(|refusal| refusal.to_string()),
         Err(_) => String::new(),
     };
     // This fails if the server has been promoted or is restarting, and either ends the pause too.
     let _ = postgres.sql("SELECT pg_wal_replay_resume()").await;
-    let witness = format!("{}; switchover: {answer}", damaged?);
+    let evidence = format!("{}; switchover: {answer}", damaged?);
     Ok(InjectedFault::new(
         Fault::DamagedWal,
         vec![standby],
-        witness,
+        evidence,
         Vec::new(),
     ))
 }
@@ -254,11 +257,11 @@ async fn old_disk(
         disk.sync()?;
     }
     let name = &testbed.cluster.nodes[node].name;
-    let witness = format!(
+    let evidence = format!(
         "the data and Raft directories of {name} ({role}) were reverted; {}",
-        injected.witness
+        injected.evidence
     );
-    Ok(InjectedFault { witness, ..injected })
+    Ok(InjectedFault { evidence, ..injected })
 }
 
 fn mirror_node(from: &Path, to: &Path, changed_since_s: i64) -> Result<(), Error> {
@@ -310,14 +313,14 @@ pub async fn kill_standby_leader(testbed: &mut Testbed) -> Result<InjectedFault,
     let killed = processes::kill_all_of(&node.dir);
     node.reap();
     site.held[leader] = true;
-    let witness = format!(
+    let evidence = format!(
         "{killed} processes of {} at the second site were killed",
         node.name
     );
     Ok(InjectedFault::new(
         Fault::KillStandbyLeader,
         Vec::new(),
-        witness,
+        evidence,
         vec![UndoStep::StartStandbySite],
     ))
 }

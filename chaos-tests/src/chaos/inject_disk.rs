@@ -23,11 +23,11 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
                 return Err("it is full already".into());
             }
             disk.fill()?;
-            let witness = format!("{}: a write failed", testbed.cluster.nodes[node].name);
+            let evidence = format!("{}: a write failed", testbed.cluster.nodes[node].name);
             Ok(InjectedFault::new(
                 fault,
                 vec![node],
-                witness,
+                evidence,
                 vec![UndoStep::Empty(node)],
             ))
         }
@@ -36,11 +36,11 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             testbed.disk(node)?.cut_power()?;
             // What runs there is left alone; what ends there cannot be started before the disk is back.
             testbed.held[node] = true;
-            let witness = format!("{}: a file could not be made", testbed.cluster.nodes[node].name);
+            let evidence = format!("{}: a file could not be made", testbed.cluster.nodes[node].name);
             Ok(InjectedFault::new(
                 fault,
                 vec![node],
-                witness,
+                evidence,
                 vec![UndoStep::Repair(node)],
             ))
         }
@@ -53,7 +53,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             let others = testbed.cluster.others(spared);
             let injected = cut_power(fault, testbed, &others)?;
             Ok(InjectedFault {
-                silent: vec![spared],
+                without_majority: vec![spared],
                 ..injected
             })
         }
@@ -63,16 +63,16 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             let injected = kill_nodes(fault, testbed, &[node])?;
             testbed.cluster.nodes[node].wipe_raft();
             Ok(InjectedFault {
-                witness: "its Raft directory existed and is gone".into(),
+                evidence: "its Raft directory existed and is gone".into(),
                 ..injected
             })
         }
         _ => {
             let node = one_store_only(testbed, pick).await?;
             let injected = kill_nodes(fault, testbed, &[node])?;
-            let witness = damage(fault, &testbed.cluster.nodes[node].dir.join("raft"), pick)?;
+            let evidence = damage(fault, &testbed.cluster.nodes[node].dir.join("raft"), pick)?;
             Ok(InjectedFault {
-                witness,
+                evidence,
                 undo_steps: vec![UndoStep::StartDamaged(node)],
                 ..injected
             })
@@ -84,7 +84,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
 /// who loses both must be asked, not healed.
 async fn one_store_only(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     let node = fault::any(testbed, pick)?;
-    if testbed.cluster.is_whole().await {
+    if testbed.cluster.is_converged().await {
         Ok(node)
     } else {
         Err("not every node is there, and a second store must not be lost".into())
@@ -120,8 +120,8 @@ pub(super) fn cut_power(
         disk.restore_power()?;
     }
     let injected = injected?;
-    let witness = format!("a write failed on each disk; {}", injected.witness);
-    Ok(InjectedFault { witness, ..injected })
+    let evidence = format!("a write failed on each disk; {}", injected.evidence);
+    Ok(InjectedFault { evidence, ..injected })
 }
 
 /// Brings a dead disk back as it was, and the node with it.

@@ -8,13 +8,13 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// Load makes PostgreSQL sync all the time; a daemon does so when something is agreed.
-const WITNESS_NS: u64 = 15_000_000_000;
+const EVIDENCE_NS: u64 = 15_000_000_000;
 
 /// How often something is agreed so that a daemon has something to sync.
-const AGREE_NS: u64 = 500_000_000;
+const RAFT_WRITE_NS: u64 = 500_000_000;
 
 /// Has the cluster agree on something that changes nothing. Nobody waits for the answer: who gives it may be about to end.
-fn agree(testbed: &Testbed, except: usize, turn: u64) {
+fn force_raft_write(testbed: &Testbed, except: usize, turn: u64) {
     let other = &testbed.cluster.nodes[(except + 1) % NODES];
     let ((ip, port), body) = (
         other.rest_addr(),
@@ -30,7 +30,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         0 | 1 if fault == Fault::SyncPostgres => fault::primary(testbed).await?,
         _ => fault::any(testbed, pick / 3 % u64::try_from(NODES).unwrap())?,
     };
-    let (program, word) = match fault {
+    let (program, pattern) = match fault {
         Fault::SyncPostgres => ("postgres", "PANIC:"),
         _ => ("matriarch", "Error:"),
     };
@@ -41,20 +41,20 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         // Nobody starts it before its disk is well again.
         testbed.held[node] = true;
     }
-    let end = boot_ns() + WITNESS_NS;
+    let end = boot_ns() + EVIDENCE_NS;
     let (mut agreed, mut turn) = (boot_ns(), pick % 100);
-    let said = loop {
+    let message = loop {
         let log = testbed.cluster.nodes[node].log_since(mark);
-        let line = log.lines().find(|line| line.contains(word)).map(str::to_owned);
+        let line = log.lines().find(|line| line.contains(pattern)).map(str::to_owned);
         if syncs.refused(program) > 0
             && let Some(line) = line
         {
             break line;
         }
         if fault == Fault::SyncDaemon && boot_ns() > agreed {
-            agreed = boot_ns() + AGREE_NS;
+            agreed = boot_ns() + RAFT_WRITE_NS;
             turn += 1;
-            agree(testbed, node, turn);
+            force_raft_write(testbed, node, turn);
         }
         if boot_ns() > end {
             break "it has said nothing of it yet".to_owned();
@@ -67,11 +67,11 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         return Err(format!("{program} of {} synced nothing", testbed.cluster.nodes[node].name).into());
     }
     let name = &testbed.cluster.nodes[node].name;
-    let witness = format!("{refused} syncs of {program} on {name} have failed: {said}");
+    let evidence = format!("{refused} syncs of {program} on {name} have failed: {message}");
     Ok(InjectedFault::new(
         fault,
         vec![node],
-        witness,
+        evidence,
         vec![UndoStep::Sync(node, program)],
     ))
 }

@@ -24,7 +24,7 @@ const CUT: &str = "gray";
 
 /// What happens to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Harm {
+enum Impairment {
     FreezeDisk,
     LimitDisk,
     SaturateDisk,
@@ -78,11 +78,11 @@ enum Effect {
 
 /// A fault: the harm, its target, its least duration, and its effects, each with its bound. Times are in seconds. Without
 /// [`Effect::Replacement`], the primary's server must keep running.
-struct Case(Harm, Target, u64, &'static [(Effect, u64)]);
+struct Case(Impairment, Target, u64, &'static [(Effect, u64)]);
 
 fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
     use Effect::{Condition, LeadershipMoves, NoReaders, Replacement, Restart};
-    use Harm::{
+    use Impairment::{
         BlockPostgres, DownClientLink, FreezeDisk, LimitDisk, LockCatalogs, LosePackets, RemoveSharedMemory,
         StopPostmaster, StopProxy, Storm, UseAllConnections,
     };
@@ -102,7 +102,7 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::NoSharedMemory => Case(RemoveSharedMemory, Primary, 0, &[(Replacement, 15)]),
         Fault::ClientLink => Case(DownClientLink, Primary, 0, &[(Replacement, 8)]),
         Fault::SilentClientLink => Case(
-            Harm::MuteClientLink,
+            Impairment::MuteClientLink,
             Primary,
             0,
             &[(Condition(Code::ClientLinkDown), 15)],
@@ -111,7 +111,7 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),
         Fault::BusyDisk => Case(
-            Harm::SaturateDisk,
+            Impairment::SaturateDisk,
             Primary,
             18,
             &[(Condition(Code::DiskSlow), 15)],
@@ -157,23 +157,27 @@ pub fn is_gray(fault: Fault) -> bool {
 /// Injects one of these faults, and undoes it. A missing or late effect is a violation.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let is_synchronous = testbed.cluster.options.synchronous_mode.is_some();
-    let Case(harm, target, least_s, effects) = case(fault, is_synchronous).ok_or("not a partial failure")?;
+    let Case(impairment, target, least_s, effects) =
+        case(fault, is_synchronous).ok_or("not a partial failure")?;
     let (primary, leader) = await_proven(testbed).await?;
     let nodes = target.nodes(primary, leader, pick);
     let client = Client::start(Client::addresses(testbed));
     let server = client.await_commit(0).await?;
     let mut injected = InjectedFault::new(fault, nodes.clone(), String::new(), Vec::new());
-    let harmed = Harmed::new(testbed, harm, &nodes).await?;
+    let active = ActiveImpairment::new(testbed, impairment, &nodes).await?;
     let (since, mut awaited, mut notes, mut violations) =
         (boot_ns(), effects.to_vec(), Vec::new(), BTreeSet::new());
-    let keeps_quorum =
-        target == Target::Primary && matches!(harm, Harm::FreezeDisk | Harm::LimitDisk | Harm::SaturateDisk);
+    let keeps_quorum = target == Target::Primary
+        && matches!(
+            impairment,
+            Impairment::FreezeDisk | Impairment::LimitDisk | Impairment::SaturateDisk
+        );
     let must_stay = effects.iter().all(|(effect, _)| *effect != Effect::Replacement);
     while !awaited.is_empty() || boot_ns() < since + least_s * NS {
         tokio::time::sleep(Duration::from_millis(100)).await;
         if keeps_quorum
             && must_stay
-            && harmed
+            && active
                 .shows(Effect::Condition(Code::CommitsNotReplicated), leader)
                 .await
         {
@@ -182,7 +186,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         for (effect, bound_s) in std::mem::take(&mut awaited) {
             let is_seen = match effect {
                 Effect::Replacement => client.servers() > 1,
-                _ => harmed.shows(effect, primary).await,
+                _ => active.shows(effect, primary).await,
             };
             let took = boot_ns() - since;
             if is_seen {
@@ -194,14 +198,14 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             }
         }
     }
-    drop(harmed);
+    drop(active);
     let bound_s = (!nodes.contains(&primary)).then_some(testbed.slack * STANDBY_BOUND_S);
     violations.extend(client.check(must_stay.then_some(&server), bound_s).await);
     notes.push(format!(
         "new sessions paused for {:.1} s",
         seconds(client.longest_pause())
     ));
-    injected.witness = format!("{harm:?} on {nodes:?}: {}", notes.join(", "));
+    injected.evidence = format!("{impairment:?} on {nodes:?}: {}", notes.join(", "));
     testbed.violations.extend(
         violations
             .iter()
@@ -217,17 +221,17 @@ pub async fn apply_during(
     (primary, leader): (usize, usize),
     wait: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let Case(harm, target, ..) = case(fault, true).ok_or("not a partial failure")?;
+    let Case(impairment, target, ..) = case(fault, true).ok_or("not a partial failure")?;
     let nodes = target.nodes(primary, leader, 0);
-    let _harmed = Harmed::new(testbed, harm, &nodes).await?;
+    let _harmed = ActiveImpairment::new(testbed, impairment, &nodes).await?;
     wait.await;
     Ok(())
 }
 
 /// A harm that is undone when this is dropped, also in a panic.
-struct Harmed<'a> {
+struct ActiveImpairment<'a> {
     testbed: &'a Testbed,
-    harm: Harm,
+    impairment: Impairment,
     nodes: &'a [usize],
     /// The process that was stopped or broken.
     pid: Option<i32>,
@@ -236,69 +240,69 @@ struct Harmed<'a> {
     tasks: JoinSet<()>,
 }
 
-impl<'a> Harmed<'a> {
-    async fn new(testbed: &'a Testbed, harm: Harm, nodes: &'a [usize]) -> Result<Self, Error> {
-        let mut harmed = Self {
+impl<'a> ActiveImpairment<'a> {
+    async fn new(testbed: &'a Testbed, impairment: Impairment, nodes: &'a [usize]) -> Result<Self, Error> {
+        let mut active = Self {
             testbed,
-            harm,
+            impairment,
             nodes,
             pid: None,
             sessions: Vec::new(),
             tasks: JoinSet::new(),
         };
-        harmed.pid = harmed.process();
-        harmed.set(true)?;
+        active.pid = active.process();
+        active.set(true)?;
         let address = testbed.cluster.nodes[nodes[0]].ip;
-        match harm {
-            Harm::UseAllConnections => loop {
-                match connect(address, &mut harmed.tasks).await {
-                    Ok(session) => harmed.sessions.push(session),
+        match impairment {
+            Impairment::UseAllConnections => loop {
+                match connect(address, &mut active.tasks).await {
+                    Ok(session) => active.sessions.push(session),
                     Err(why) if why.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => break,
                     Err(why) => return Err(why.to_string().into()),
                 }
             },
-            Harm::Storm => {
-                harmed.tasks = JoinSet::from_iter((0..STORM).map(|_| async move {
+            Impairment::Storm => {
+                active.tasks = JoinSet::from_iter((0..STORM).map(|_| async move {
                     loop {
                         let _ = connect(address, &mut JoinSet::new()).await;
                     }
                 }))
             }
             // The server runs the program, so that its limit applies.
-            Harm::SaturateDisk => {
-                let session = connect(address, &mut harmed.tasks)
+            Impairment::SaturateDisk => {
+                let session = connect(address, &mut active.tasks)
                     .await
                     .map_err(|why| why.to_string())?;
                 let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=64 conv=fsync status=none; rm pgsql_tmp.busy'";
-                harmed
+                active
                     .tasks
                     .spawn(async move { drop(session.batch_execute(sql).await) });
             }
             // An idle primary sends no large packet.
-            Harm::BlockPostgres(PacketLoss::LargerThan(_)) => {
-                let session = connect(address, &mut harmed.tasks)
+            Impairment::BlockPostgres(PacketLoss::LargerThan(_)) => {
+                let session = connect(address, &mut active.tasks)
                     .await
                     .map_err(|why| why.to_string())?;
                 let sql = "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'chaos', repeat('x', 4000))";
                 session.batch_execute(sql).await.map_err(|why| why.to_string())?;
             }
-            Harm::LockCatalogs => {
-                let session = connect(address, &mut harmed.tasks)
+            Impairment::LockCatalogs => {
+                let session = connect(address, &mut active.tasks)
                     .await
                     .map_err(|why| why.to_string())?;
                 let sql = "BEGIN; SET LOCAL lock_timeout = '10s'; LOCK pg_authid, pg_database";
                 session.batch_execute(sql).await.map_err(|why| why.to_string())?;
-                harmed.sessions.push(session);
+                active.sessions.push(session);
             }
             _ => {}
         }
-        Ok(harmed)
+        Ok(active)
     }
 
     fn process(&self) -> Option<i32> {
         let node = &self.testbed.cluster.nodes[self.nodes[0]];
-        match self.harm {
-            Harm::StopProxy => node.proxy_pid(),
+        match self.impairment {
+            Impairment::StopProxy => node.proxy_pid(),
             _ => node.postgres.postmaster_pid(),
         }
     }
@@ -314,43 +318,45 @@ impl<'a> Harmed<'a> {
         let pairs = (0..NODES)
             .flat_map(|from| (0..NODES).map(move |to| (from, to)))
             .filter(|(from, to)| from != to);
-        let way = |(from, to)| Direction::one(Port::Node(from), Port::Node(to));
-        match self.harm {
-            Harm::FreezeDisk => each(&|node| testbed.disk(node)?.set_frozen(is_on)),
-            Harm::LimitDisk | Harm::SaturateDisk => each(&|node| {
+        let direction = |(from, to)| Direction::one(Port::Node(from), Port::Node(to));
+        match self.impairment {
+            Impairment::FreezeDisk => each(&|node| testbed.disk(node)?.set_frozen(is_on)),
+            Impairment::LimitDisk | Impairment::SaturateDisk => each(&|node| {
                 testbed
                     .disk(node)?
                     .limit_iops(&*testbed.freezer(node)?, is_on.then_some(2))
             }),
-            Harm::DownClientLink => each(&|node| testbed.network.set_client_link(node, !is_on)),
-            Harm::MuteClientLink => each(&|node| testbed.network.set_client_traffic(node, !is_on)),
-            Harm::LosePackets(_) | Harm::BlockPostgres(_) if !is_on => testbed.network.heal(CUT),
-            Harm::LosePackets(percent) => {
+            Impairment::DownClientLink => each(&|node| testbed.network.set_client_link(node, !is_on)),
+            Impairment::MuteClientLink => each(&|node| testbed.network.set_client_traffic(node, !is_on)),
+            Impairment::LosePackets(_) | Impairment::BlockPostgres(_) if !is_on => testbed.network.heal(CUT),
+            Impairment::LosePackets(percent) => {
                 let hit = pairs.filter(|(from, to)| self.nodes.contains(from) || self.nodes.contains(to));
-                let ways = hit.map(|pair| Direction {
+                let directions = hit.map(|pair| Direction {
                     loss: PacketLoss::Percent(percent),
-                    ..way(pair)
+                    ..direction(pair)
                 });
-                testbed.network.cut(CUT, &ways.collect::<Vec<_>>())
+                testbed.network.cut(CUT, &directions.collect::<Vec<_>>())
             }
-            Harm::BlockPostgres(loss) => {
+            Impairment::BlockPostgres(loss) => {
                 let hit = pairs.filter(|(from, _)| self.nodes.contains(from));
-                let ways = hit.map(|pair| Direction {
+                let directions = hit.map(|pair| Direction {
                     source_port: Some(POSTGRES_PORT),
                     loss,
-                    ..way(pair)
+                    ..direction(pair)
                 });
-                testbed.network.cut(CUT, &ways.collect::<Vec<_>>())
+                testbed.network.cut(CUT, &directions.collect::<Vec<_>>())
             }
-            Harm::StopPostmaster | Harm::StopProxy if is_on => {
+            Impairment::StopPostmaster | Impairment::StopProxy if is_on => {
                 pid().map(processes::freeze).map_err(Into::into)
             }
-            Harm::StopPostmaster | Harm::StopProxy => pid().map(processes::thaw).map_err(Into::into),
+            Impairment::StopPostmaster | Impairment::StopProxy => {
+                pid().map(processes::thaw).map_err(Into::into)
+            }
             // Before version 15, only parallel queries need them.
-            Harm::RemoveSharedMemory if is_on && crate::plain::major() < 15 => {
+            Impairment::RemoveSharedMemory if is_on && crate::plain::major() < 15 => {
                 Err("this version starts sessions without shared memory files".into())
             }
-            Harm::RemoveSharedMemory if is_on => {
+            Impairment::RemoveSharedMemory if is_on => {
                 // The nodes share /dev/shm, so only the files that this server has mapped are removed.
                 let server = testbed.cluster.nodes[self.nodes[0]].postgres.processes();
                 let maps = server
@@ -365,14 +371,17 @@ impl<'a> Harmed<'a> {
                     _ => Ok(()),
                 }
             }
-            Harm::RemoveSharedMemory | Harm::UseAllConnections | Harm::Storm | Harm::LockCatalogs => Ok(()),
+            Impairment::RemoveSharedMemory
+            | Impairment::UseAllConnections
+            | Impairment::Storm
+            | Impairment::LockCatalogs => Ok(()),
         }
     }
 
-    async fn shows(&self, effect: Effect, asked: usize) -> bool {
+    async fn shows(&self, effect: Effect, observer: usize) -> bool {
         let (cluster, index) = (&self.testbed.cluster, self.nodes[0]);
         let node = &cluster.nodes[index];
-        let conditions = async || cluster.nodes[asked].rest.conditions().await;
+        let conditions = async || cluster.nodes[observer].rest.conditions().await;
         match effect {
             Effect::Condition(code) => conditions()
                 .await
@@ -396,10 +405,10 @@ impl<'a> Harmed<'a> {
     }
 }
 
-impl Drop for Harmed<'_> {
+impl Drop for ActiveImpairment<'_> {
     fn drop(&mut self) {
         if let Err(why) = self.set(false) {
-            eprintln!("could not undo {:?}: {why}", self.harm);
+            eprintln!("could not undo {:?}: {why}", self.impairment);
         }
     }
 }

@@ -12,10 +12,10 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// An answer to an order that takes longer is not waited for: somebody may just have died.
-const ORDER: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a moment is waited for in which everybody is there.
-const MOMENT_NS: u64 = 10_000_000_000;
+const WAIT_NS: u64 = 10_000_000_000;
 
 /// A member that was taken out and is to come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
     if !testbed.removed_members.is_empty() {
         return Err("another one is out already".into());
     }
-    let end = boot_ns() + MOMENT_NS;
-    while !testbed.cluster.is_whole().await {
+    let end = boot_ns() + WAIT_NS;
+    while !testbed.cluster.is_converged().await {
         if boot_ns() > end {
             return Err("not every node was there for 10 s, and nobody takes one out then".into());
         }
@@ -47,18 +47,18 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
     let name = testbed.cluster.nodes[leaving].name.clone();
     let body = format!(r#"{{"name": "{name}", "force": true}}"#);
     let api = testbed.cluster.nodes[primary].rest.clone();
-    let asked = tokio::spawn(async move { api.send("DELETE", "/members", &body).await });
+    let request = tokio::spawn(async move { api.send("DELETE", "/members", &body).await });
     // From before it is agreed until after the vote is gone.
     tokio::time::sleep(Duration::from_millis(pick / 6 % 400)).await;
     let killed = processes::kill_all_of(&testbed.cluster.nodes[victim].dir);
     testbed.held[victim] = true;
     testbed.cluster.nodes[victim].reap();
     testbed.held[leaving] = true;
-    let answer = match tokio::time::timeout(ORDER, asked).await {
+    let answer = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(Ok((status, text)))) => format!("{status} {text}"),
         _ => "no answer".to_owned(),
     };
-    let witness = format!(
+    let evidence = format!(
         "{name} is taken out ({answer}), {killed} processes of {} were alive and none is left",
         testbed.cluster.nodes[victim].name
     );
@@ -67,7 +67,7 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
         victim: at(pick / 3, NODES),
         after_ms: pick / 9 % 1_500,
     };
-    let mut undo_steps = vec![UndoStep::LetIn(removed_member)];
+    let mut undo_steps = vec![UndoStep::Readmit(removed_member)];
     if victim != leaving {
         undo_steps.push(UndoStep::Start(victim));
     }
@@ -75,7 +75,7 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
     Ok(InjectedFault::new(
         Fault::KillInMembership,
         nodes,
-        witness,
+        evidence,
         undo_steps,
     ))
 }
@@ -85,27 +85,27 @@ fn at(pick: u64, count: usize) -> usize {
 }
 
 /// Asks for everybody who was taken out to be let in, and starts who was. What it says is worth showing.
-pub async fn let_in(testbed: &mut Testbed) -> Vec<String> {
-    let mut said = Vec::new();
+pub async fn readmit(testbed: &mut Testbed) -> Vec<String> {
+    let mut messages = Vec::new();
     for removed_member in testbed.removed_members.clone() {
-        let Some(answer) = ask(testbed, removed_member.node).await else {
+        let Some(answer) = request_readmission(testbed, removed_member.node).await else {
             continue;
         };
         testbed.removed_members.retain(|other| *other != removed_member);
         testbed.held[removed_member.node] = false;
         testbed.supervise();
-        said.push(answer);
-        said.extend(kill_meanwhile(testbed, removed_member).await);
+        messages.push(answer);
+        messages.extend(kill_meanwhile(testbed, removed_member).await);
     }
-    said
+    messages
 }
 
 /// The answer, once somebody says that it may join.
-async fn ask(testbed: &Testbed, removed_member: usize) -> Option<String> {
+async fn request_readmission(testbed: &Testbed, removed_member: usize) -> Option<String> {
     let body = format!(r#"{{"name": "{}"}}"#, testbed.cluster.nodes[removed_member].name);
     for node in (0..NODES).filter(|node| *node != removed_member && !testbed.held[*node]) {
-        let asked = testbed.cluster.nodes[node].rest.send("POST", "/members", &body);
-        if let Ok(Ok((200, text))) = tokio::time::timeout(ORDER, asked).await {
+        let request = testbed.cluster.nodes[node].rest.send("POST", "/members", &body);
+        if let Ok(Ok((200, text))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
             return Some(text);
         }
     }

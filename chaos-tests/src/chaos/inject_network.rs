@@ -2,7 +2,7 @@
 
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::Error;
-use crate::chaos::cable::{Cable, Delay};
+use crate::chaos::delayed_link::{Delay, DelayedLink};
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::network::{Direction, PacketLoss, Port};
 use crate::chaos::testbed::{NODES, Testbed};
@@ -11,15 +11,15 @@ use std::time::Duration;
 
 /// How long a cut may take to swallow its first packet: nodes speak several times a second, PostgreSQL when it has
 /// something to say.
-const WITNESS_NS: u64 = 5_000_000_000;
+const EVIDENCE_NS: u64 = 5_000_000_000;
 
 /// Makes one of them happen.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
-    let (nodes, silent, ways) = ways(fault, testbed, pick).await?;
+    let (nodes, without_majority, directions) = directions(fault, testbed, pick).await?;
     testbed.cuts += 1;
     let name = format!("cut{}", testbed.cuts);
-    testbed.network.cut(&name, &ways)?;
-    let counts = match witness(testbed, &name, fault).await {
+    testbed.network.cut(&name, &directions)?;
+    let counts = match evidence(testbed, &name, fault).await {
         Ok(counts) => counts,
         Err(why) => {
             testbed.network.heal(&name)?;
@@ -30,42 +30,45 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         .iter()
         .map(|i| testbed.cluster.nodes[*i].name.as_str())
         .collect();
-    let witness = format!(
+    let evidence = format!(
         "{}: {} ways cut, packets swallowed {counts:?}",
         names.join(" "),
-        ways.len()
+        directions.len()
     );
-    let injected = InjectedFault::new(fault, nodes, witness, vec![UndoStep::Reconnect(name)]);
-    Ok(InjectedFault { silent, ..injected })
+    let injected = InjectedFault::new(fault, nodes, evidence, vec![UndoStep::Reconnect(name)]);
+    Ok(InjectedFault {
+        without_majority,
+        ..injected
+    })
 }
 
 /// Slow cables for all nodes. The proof: frames that came, among them some that had overtaken others.
 pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
-    if !testbed.cables.is_empty() {
+    if !testbed.delayed_links.is_empty() {
         return Err("the cables are slow already".into());
     }
     for node in 0..NODES {
         match testbed
             .network
-            .long_cable(node, Delay::Random(pick.wrapping_add(node as u64)))
+            .connect_with_delay(node, Delay::Random(pick.wrapping_add(node as u64)))
         {
-            Ok(cable) => testbed.cables.push(cable),
+            Ok(cable) => testbed.delayed_links.push(cable),
             Err(why) => {
                 remove_delay(testbed);
                 return Err(why);
             }
         }
     }
-    let end = boot_ns() + WITNESS_NS;
+    let end = boot_ns() + EVIDENCE_NS;
     loop {
-        let counts: Vec<[u64; 3]> = testbed.cables.iter().map(Cable::counts).collect();
+        let counts: Vec<[u64; 3]> = testbed.delayed_links.iter().map(DelayedLink::counts).collect();
         if counts.iter().any(|[_, overtook, _]| *overtook > 0) {
-            let witness = format!("frames late, overtaking, twice: {counts:?} so far");
+            let evidence = format!("frames late, overtaking, twice: {counts:?} so far");
             let nodes = (0..NODES).collect();
             return Ok(InjectedFault::new(
                 Fault::Delay,
                 nodes,
-                witness,
+                evidence,
                 vec![UndoStep::RemoveDelay],
             ));
         }
@@ -79,16 +82,21 @@ pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
 
 /// Ends it; what it says is worth showing.
 pub fn remove_delay(testbed: &mut Testbed) -> Vec<String> {
-    let counts: Vec<[u64; 3]> = testbed.cables.drain(..).map(|cable| cable.counts()).collect();
-    let mut said = vec![format!("frames late, overtaking, twice: {counts:?}")];
-    said.extend((0..NODES).filter_map(|node| super::fault::message(testbed.network.short_cable(node))));
-    said
+    let counts: Vec<[u64; 3]> = testbed
+        .delayed_links
+        .drain(..)
+        .map(|cable| cable.counts())
+        .collect();
+    let mut messages = vec![format!("frames late, overtaking, twice: {counts:?}")];
+    messages
+        .extend((0..NODES).filter_map(|node| super::fault::message(testbed.network.connect_directly(node))));
+    messages
 }
 
 type Plan = (Vec<usize>, Vec<usize>, Vec<Direction>);
 
 /// Nodes hit, nodes left without a majority, ways cut.
-async fn ways(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, Error> {
+async fn directions(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, Error> {
     let unseen = "no primary was to be seen";
     let cluster = &testbed.cluster;
     let from_others = |node: usize| {
@@ -107,9 +115,9 @@ async fn ways(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, Error>
         }
         Fault::IsolatePrimary => {
             let node = cluster.primary().await.ok_or(unseen)?;
-            let mut ways = around(node);
-            ways.extend(Direction::both(Port::Node(node), Port::Clients));
-            (vec![node], vec![node], ways)
+            let mut directions = around(node);
+            directions.extend(Direction::both(Port::Node(node), Port::Clients));
+            (vec![node], vec![node], directions)
         }
         Fault::CutLeader => {
             let node = cluster
@@ -133,48 +141,51 @@ async fn ways(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, Error>
         Fault::HalfOpen => {
             let node = cluster.primary().await.ok_or(unseen)?;
             let standby = fault::standby(testbed, pick).await?;
-            let way = Direction {
+            let direction = Direction {
                 source_port: Some(POSTGRES_PORT),
                 ..Direction::one(Port::Node(node), Port::Node(standby))
             };
-            (vec![standby], Vec::new(), vec![way])
+            (vec![standby], Vec::new(), vec![direction])
         }
         Fault::CutSites => {
             let pairs = (0..NODES).flat_map(|here| (NODES..2 * NODES).map(move |there| (here, there)));
-            let ways = pairs.flat_map(|(here, there)| Direction::both(Port::Node(here), Port::Node(there)));
-            (Vec::new(), Vec::new(), ways.collect())
+            let directions =
+                pairs.flat_map(|(here, there)| Direction::both(Port::Node(here), Port::Node(there)));
+            (Vec::new(), Vec::new(), directions.collect())
         }
         Fault::Ring => {
             let backwards = [(1, 0), (2, 1), (0, 2)];
-            let ways = backwards.map(|(a, b)| Direction::one(Port::Node(a), Port::Node(b)));
-            (vec![0, 1, 2], vec![0, 1, 2], ways.to_vec())
+            let directions = backwards.map(|(a, b)| Direction::one(Port::Node(a), Port::Node(b)));
+            (vec![0, 1, 2], vec![0, 1, 2], directions.to_vec())
         }
         Fault::CutLink => {
             let spared = usize::try_from(pick % 3).unwrap();
             let pair = cluster.others(spared);
-            let ways = Direction::both(Port::Node(pair[0]), Port::Node(pair[1]));
-            (pair, Vec::new(), ways.to_vec())
+            let directions = Direction::both(Port::Node(pair[0]), Port::Node(pair[1]));
+            (pair, Vec::new(), directions.to_vec())
         }
         Fault::Lossy | Fault::SlowLink => {
             let loss = match fault {
                 Fault::Lossy => PacketLoss::Percent(25),
                 _ => PacketLoss::Above(40_000),
             };
-            let ways = (0..3).flat_map(to_others).map(|way| Direction { loss, ..way });
-            (vec![0, 1, 2], Vec::new(), ways.collect())
+            let directions = (0..3)
+                .flat_map(to_others)
+                .map(|direction| Direction { loss, ..direction });
+            (vec![0, 1, 2], Vec::new(), directions.collect())
         }
         _ => {
-            let ways = (0..3).flat_map(to_others).collect();
-            (vec![0, 1, 2], vec![0, 1, 2], ways)
+            let directions = (0..3).flat_map(to_others).collect();
+            (vec![0, 1, 2], vec![0, 1, 2], directions)
         }
     })
 }
 
 /// Packets swallowed for each way, once every way has swallowed one; or once one has, at the deadline.
-async fn witness(testbed: &Testbed, name: &str, fault: Fault) -> Result<Vec<u64>, Error> {
-    let end = boot_ns() + WITNESS_NS;
+async fn evidence(testbed: &Testbed, name: &str, fault: Fault) -> Result<Vec<u64>, Error> {
+    let end = boot_ns() + EVIDENCE_NS;
     loop {
-        let counts = testbed.network.swallowed(name)?;
+        let counts = testbed.network.dropped_packets(name)?;
         // Between the sites, only the primary and the standby leader exchange packets.
         let is_proven = fault == Fault::CutSites && counts.iter().any(|count| *count > 0);
         if is_proven || counts.iter().all(|count| *count > 0) {

@@ -52,7 +52,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             let others = testbed.cluster.others(spared);
             let injected = kill_nodes(fault, testbed, &others)?;
             Ok(InjectedFault {
-                silent: vec![spared],
+                without_majority: vec![spared],
                 ..injected
             })
         }
@@ -97,8 +97,8 @@ fn kill_one(fault: Fault, node: usize, pid: Option<i32>, what: &str) -> Result<I
         .ok_or_else(|| format!("no {what} ran"))?;
     processes::send(pid, Signal::SIGKILL);
     processes::wait_dead(pid);
-    let witness = format!("{what} {pid} was alive and is dead");
-    Ok(InjectedFault::new(fault, vec![node], witness, Vec::new()))
+    let evidence = format!("{what} {pid} was alive and is dead");
+    Ok(InjectedFault::new(fault, vec![node], evidence, Vec::new()))
 }
 
 /// Kills nodes whole, at once as far as one program can.
@@ -117,8 +117,8 @@ pub fn kill_nodes(fault: Fault, testbed: &mut Testbed, nodes: &[usize]) -> Resul
         return Err("a node had no process".into());
     }
     let undo_steps = nodes.iter().map(|node| UndoStep::Start(*node)).collect();
-    let witness = format!("{killed:?} processes were alive, none is left");
-    Ok(InjectedFault::new(fault, nodes.to_vec(), witness, undo_steps))
+    let evidence = format!("{killed:?} processes were alive, none is left");
+    Ok(InjectedFault::new(fault, nodes.to_vec(), evidence, undo_steps))
 }
 
 fn stop_one(
@@ -136,11 +136,11 @@ fn stop_one(
         return Err(format!("{what} {pid} died before it stood still").into());
     }
     testbed.held[node] = true;
-    let witness = format!("{what} {pid} is in state T");
+    let evidence = format!("{what} {pid} is in state T");
     Ok(InjectedFault::new(
         fault,
         vec![node],
-        witness,
+        evidence,
         vec![UndoStep::Continue(node, pid)],
     ))
 }
@@ -148,11 +148,11 @@ fn stop_one(
 fn freeze(fault: Fault, testbed: &mut Testbed, node: usize) -> Result<InjectedFault, Error> {
     testbed.freezer(node)?.set(true)?;
     testbed.held[node] = true;
-    let witness = "the control group says that it is frozen".into();
+    let evidence = "the control group says that it is frozen".into();
     Ok(InjectedFault::new(
         fault,
         vec![node],
-        witness,
+        evidence,
         vec![UndoStep::Thaw(node)],
     ))
 }

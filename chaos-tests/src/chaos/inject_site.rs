@@ -11,28 +11,28 @@ use tokio::task::JoinSet;
 
 /// A statement whose commit waits for the synchronous standbys.
 pub const WRITE: &str = "SELECT pg_logical_emit_message(true, 'chaos', '')";
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// Makes one of them happen.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let sites = testbed.cluster.options.sites;
     let home = sites[fault::primary(testbed).await?];
-    let fits =
+    let accept =
         |site: &&str| fault == Fault::IsolateSite || (*site == home) == (fault == Fault::LosePrimarySite);
-    let choice: Vec<&str> = sites.iter().copied().filter(fits).collect();
+    let choice: Vec<&str> = sites.iter().copied().filter(accept).collect();
     let site = choice[usize::try_from(pick).unwrap() % choice.len()];
     let nodes: Vec<usize> = (0..sites.len()).filter(|node| sites[*node] == site).collect();
     if fault == Fault::IsolateSite {
         let undo = vec![isolate(testbed, &nodes)?];
         return Ok(InjectedFault {
-            silent: nodes.clone(),
+            without_majority: nodes.clone(),
             ..InjectedFault::new(fault, nodes, format!("site {site} is cut off"), undo)
         });
     }
     let rest = &testbed.cluster.nodes[nodes[0]].rest;
     let predicted = poll(
         "the status says that the loss of any site is survived",
-        PATIENCE,
+        WAIT_LIMIT,
         async || {
             let status = rest.get_json("/status").await.unwrap_or_default();
             Ok(status["sites"]
@@ -52,9 +52,9 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     injected.undo_steps.insert(0, reconnect);
     match resumed.await {
         Some(took) => {
-            injected.witness = format!(
+            injected.evidence = format!(
                 "site {site}: writes resumed after {took:.2} s; {}",
-                injected.witness
+                injected.evidence
             )
         }
         None => testbed
@@ -67,14 +67,14 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
 /// Cuts these nodes off from all other nodes.
 pub fn isolate(testbed: &mut Testbed, nodes: &[usize]) -> Result<UndoStep, Error> {
     let others = (0..testbed.cluster.nodes.len()).filter(|other| !nodes.contains(other));
-    let ways = others.flat_map(|other| {
+    let directions = others.flat_map(|other| {
         nodes
             .iter()
             .flat_map(move |node| Direction::both(Port::Node(*node), Port::Node(other)))
     });
     testbed.cuts += 1;
     let name = format!("cut{}", testbed.cuts);
-    testbed.network.cut(&name, &ways.collect::<Vec<_>>())?;
+    testbed.network.cut(&name, &directions.collect::<Vec<_>>())?;
     Ok(UndoStep::Reconnect(name))
 }
 
@@ -108,7 +108,7 @@ pub fn next_commit(testbed: &Testbed, lost: &[usize]) -> impl Future<Output = Op
         });
     }
     async move {
-        tokio::time::timeout(PATIENCE, writers.join_next())
+        tokio::time::timeout(WAIT_LIMIT, writers.join_next())
             .await
             .ok()??
             .ok()

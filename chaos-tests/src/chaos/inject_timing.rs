@@ -9,12 +9,12 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// How long the moment is waited for.
-const MOMENT_NS: u64 = 15_000_000_000;
+const WAIT_NS: u64 = 15_000_000_000;
 /// How long a stop in order may take.
 const STOP_NS: u64 = 60_000_000_000;
 
 /// Between two looks at a clock whose pace is wanted.
-const PACED: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes one of them happen.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
@@ -40,16 +40,18 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
                 .sql("SELECT extract(epoch FROM now())::bigint")
                 .await;
             let here = i64::try_from(matriarch_base::clock::wall_ms() / 1000).unwrap();
-            let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
-            let Some(there) = there.filter(|there| (there - here - offset_s).abs() <= 60) else {
+            let server_time = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
+            let Some(server_time) =
+                server_time.filter(|server_time| (server_time - here - offset_s).abs() <= 60)
+            else {
                 testbed.preload(node)?.set_clock(0, 100)?;
                 return Err(format!("the clock did not jump: {now:?} at {here}").into());
             };
-            let witness = format!("PostgreSQL's clock is {} s off", there - here);
+            let evidence = format!("PostgreSQL's clock is {} s off", server_time - here);
             Ok(InjectedFault::new(
                 fault,
                 vec![node],
-                witness,
+                evidence,
                 vec![UndoStep::SetClock(node)],
             ))
         }
@@ -61,14 +63,14 @@ pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
     let node = fault::any(testbed, pick)?;
     let percent = [50, 80, 120, 200][usize::try_from(pick / 8 % 4).unwrap()];
     testbed.preload(node)?.set_clock(0, percent)?;
-    match pace_of(testbed, node).await {
+    match clock_rate(testbed, node).await {
         Ok(pace) if (pace - f64::from(percent) / 100.0).abs() < 0.1 => {
-            let witness = format!("PostgreSQL's clock runs at {pace:.2} of its pace");
+            let evidence = format!("PostgreSQL's clock runs at {pace:.2} of its pace");
             let undo_steps = vec![UndoStep::SetClock(node)];
             Ok(InjectedFault::new(
                 Fault::ClockDrift,
                 vec![node],
-                witness,
+                evidence,
                 undo_steps,
             ))
         }
@@ -80,26 +82,26 @@ pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
 }
 
 /// How fast PostgreSQL's clock goes on a node, by two looks.
-async fn pace_of(testbed: &Testbed, node: usize) -> Result<f64, Error> {
-    let look = async || {
+async fn clock_rate(testbed: &Testbed, node: usize) -> Result<f64, Error> {
+    let probe = async || {
         let text = testbed.cluster.nodes[node]
             .postgres
             .sql("SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint")
             .await?;
-        let there: i64 = text.parse().map_err(|_| "no clock was read")?;
-        Ok::<_, Error>((boot_ns(), there))
+        let server_time: i64 = text.parse().map_err(|_| "no clock was read")?;
+        Ok::<_, Error>((boot_ns(), server_time))
     };
-    let first = look().await?;
-    tokio::time::sleep(PACED).await;
-    let second = look().await?;
+    let first = probe().await?;
+    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let second = probe().await?;
     Ok((second.1 - first.1) as f64 * 1e3 / (second.0 - first.0) as f64)
 }
 
 /// Waits for a moment without pause: it may last for milliseconds only.
-async fn catch<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, Error> {
-    let end = boot_ns() + MOMENT_NS;
+async fn busy_wait<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> Result<T, Error> {
+    let end = boot_ns() + WAIT_NS;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return Ok(found);
         }
         if boot_ns() > end {
@@ -118,7 +120,7 @@ async fn kill_in_promote(testbed: &mut Testbed) -> Result<InjectedFault, Error> 
         .collect();
     let first = kill_nodes(Fault::KillInPromote, testbed, &[node])?;
     let promoting = "received promote request";
-    let caught = catch("a promotion", || {
+    let caught = busy_wait("a promotion", || {
         others.iter().zip(&marks).find_map(|(i, mark)| {
             let log = testbed.cluster.nodes[*i].log_since(*mark);
             log.contains(promoting).then_some(*i)
@@ -127,7 +129,7 @@ async fn kill_in_promote(testbed: &mut Testbed) -> Result<InjectedFault, Error> 
     .await;
     let Ok(second) = caught else {
         return Ok(InjectedFault {
-            witness: "the primary was killed, but no promotion was caught".into(),
+            evidence: "the primary was killed, but no promotion was caught".into(),
             ..first
         });
     };
@@ -136,7 +138,7 @@ async fn kill_in_promote(testbed: &mut Testbed) -> Result<InjectedFault, Error> 
     let mut nodes = first.nodes.clone();
     nodes.push(second);
     Ok(InjectedFault {
-        witness: format!(
+        evidence: format!(
             "{} had received its promote request and was killed",
             testbed.cluster.nodes[second].name
         ),
@@ -154,7 +156,7 @@ async fn kill_with_tool(
     tool: &str,
 ) -> Result<InjectedFault, Error> {
     let dir = testbed.cluster.nodes[node].dir.clone();
-    let found = catch(tool, || {
+    let found = busy_wait(tool, || {
         processes::of(&dir)
             .into_iter()
             .find(|process| process.program() == tool)
@@ -166,7 +168,7 @@ async fn kill_with_tool(
     };
     let injected = kill_nodes(fault, testbed, &[node])?;
     Ok(InjectedFault {
-        witness: seen,
+        evidence: seen,
         ..injected
     })
 }
@@ -184,7 +186,7 @@ async fn kill_in_backup(testbed: &mut Testbed, pick: u64) -> Result<InjectedFaul
 async fn kill_in_rewind(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
     let node = fault::primary(testbed).await?;
     kill_nodes(Fault::KillInRewind, testbed, &[node])?;
-    let end = boot_ns() + MOMENT_NS;
+    let end = boot_ns() + WAIT_NS;
     while testbed.cluster.primary().await.is_none_or(|other| other == node) {
         if boot_ns() > end {
             break;
@@ -197,7 +199,7 @@ async fn kill_in_rewind(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
 }
 
 /// Asks for another primary. A refusal in words is an answer too, but no fault.
-pub async fn ask_for(testbed: &Testbed, from: usize, to: usize) -> Result<String, Error> {
+pub async fn request_switchover(testbed: &Testbed, from: usize, to: usize) -> Result<String, Error> {
     let name = |node: usize| &testbed.cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
     match testbed.cluster.nodes[from]
@@ -215,19 +217,19 @@ pub async fn ask_for(testbed: &Testbed, from: usize, to: usize) -> Result<String
 async fn switchover(testbed: &Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let from = fault::primary(testbed).await?;
     let to = fault::standby(testbed, pick).await?;
-    let mut said = vec![ask_for(testbed, from, to).await?];
+    let mut messages = vec![request_switchover(testbed, from, to).await?];
     // The way back needs the former primary to follow again, which other faults may hinder.
-    let end = boot_ns() + MOMENT_NS;
+    let end = boot_ns() + WAIT_NS;
     while !testbed.cluster.nodes[from].rest.is_streaming().await && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    said.push(
-        ask_for(testbed, to, from)
+    messages.push(
+        request_switchover(testbed, to, from)
             .await
             .unwrap_or_else(|why| why.to_string()),
     );
-    let (nodes, witness) = (vec![from, to], said.join("; "));
-    Ok(InjectedFault::new(Fault::Switchover, nodes, witness, Vec::new()))
+    let (nodes, evidence) = (vec![from, to], messages.join("; "));
+    Ok(InjectedFault::new(Fault::Switchover, nodes, evidence, Vec::new()))
 }
 
 async fn kill_in_switchover(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
@@ -235,22 +237,22 @@ async fn kill_in_switchover(testbed: &mut Testbed, pick: u64) -> Result<Injected
     let to = fault::standby(testbed, pick).await?;
     let mark = testbed.cluster.nodes[from].log().len();
     {
-        let caught = catch("the stop of the primary", || {
+        let caught = busy_wait("the stop of the primary", || {
             let log = testbed.cluster.nodes[from].log_since(mark);
             log.contains("received fast shutdown request").then_some(())
         });
         // Whoever asks hangs up when the stop is seen.
         tokio::select! {
             caught = caught => caught?,
-            answer = ask_for(testbed, from, to) => {
+            answer = request_switchover(testbed, from, to) => {
                 return Err(format!("it was over before it was seen to begin: {answer:?}").into());
             }
         }
     }
     let injected = kill_nodes(Fault::KillInSwitchover, testbed, &[to])?;
     let (from, to) = (&testbed.cluster.nodes[from].name, &testbed.cluster.nodes[to].name);
-    let witness = format!("{from} was stopping for {to}, which was killed");
-    Ok(InjectedFault { witness, ..injected })
+    let evidence = format!("{from} was stopping for {to}, which was killed");
+    Ok(InjectedFault { evidence, ..injected })
 }
 
 async fn rolling_restart(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
@@ -265,11 +267,11 @@ async fn rolling_restart(testbed: &mut Testbed) -> Result<InjectedFault, Error> 
         pids.push((old, testbed.cluster.nodes[node].daemon_pid()));
         await_answer(testbed, node).await;
     }
-    let witness = format!("daemons before and after: {pids:?}");
+    let evidence = format!("daemons before and after: {pids:?}");
     Ok(InjectedFault::new(
         Fault::RollingRestart,
         vec![0, 1, 2],
-        witness,
+        evidence,
         Vec::new(),
     ))
 }
@@ -280,29 +282,29 @@ async fn rolling_stop(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
         if fault::free(testbed, node).is_err() {
             continue;
         }
-        let begun = boot_ns();
+        let started = boot_ns();
         testbed.cluster.nodes[node].terminate();
         while testbed.cluster.nodes[node].exit().is_none() {
-            if boot_ns() - begun > STOP_NS {
+            if boot_ns() - started > STOP_NS {
                 return Err(format!("{} did not stop within 60 s", testbed.cluster.nodes[node].name).into());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        took.push((boot_ns() - begun) / 1_000_000);
+        took.push((boot_ns() - started) / 1_000_000);
         testbed.cluster.nodes[node].start();
         await_answer(testbed, node).await;
     }
-    let witness = format!("daemons ended after {took:?} ms");
+    let evidence = format!("daemons ended after {took:?} ms");
     Ok(InjectedFault::new(
         Fault::RollingStop,
         vec![0, 1, 2],
-        witness,
+        evidence,
         Vec::new(),
     ))
 }
 
 async fn await_answer(testbed: &Testbed, node: usize) {
-    let end = boot_ns() + MOMENT_NS;
+    let end = boot_ns() + WAIT_NS;
     while testbed.cluster.nodes[node].rest.get("/patroni").await.is_none() && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -6,7 +6,7 @@ use crate::chaos::session::{Destination, Session};
 use crate::chaos::{load_bank, load_cancel, load_lists, load_register, load_standby};
 use crate::cluster::TestCluster;
 use crate::rest::RestApi;
-use crate::writer::{self, Pinned, Writer};
+use crate::writer::{self, PinnedWriter, Writer};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -31,7 +31,7 @@ pub struct ClientGroup {
 
 impl ClientGroup {
     /// Whether the clients are to go on.
-    pub fn goes_on(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         !self.stop.load(Ordering::SeqCst)
     }
 
@@ -41,17 +41,17 @@ impl ClientGroup {
     }
 
     /// Notes commits that the server did not wait for a standby with.
-    pub fn note_unwaited(&self, count: u64) {
-        self.history.lock().unwrap().unwaited += count;
+    pub fn count_unreplicated(&self, count: u64) {
+        self.history.lock().unwrap().unreplicated += count;
     }
 }
 
 /// The clients at work.
 pub struct Load {
-    crew: ClientGroup,
+    group: ClientGroup,
     tasks: Vec<JoinHandle<()>>,
     writer: Writer,
-    pinned: Vec<Pinned>,
+    pinned: Vec<PinnedWriter>,
 }
 
 impl Load {
@@ -64,7 +64,7 @@ impl Load {
                 cluster.nodes[primary].postgres.sql(statement).await?;
             }
         }
-        let crew = ClientGroup {
+        let group = ClientGroup {
             history: Shared::default(),
             numbers: Arc::new(AtomicI64::new(1)),
             stop: Arc::new(AtomicBool::new(false)),
@@ -76,32 +76,44 @@ impl Load {
             client += 1;
             client
         };
-        let aims = [Destination::Primary, Destination::Primary].into_iter();
-        for aim in aims.chain((0..cluster.data_nodes().len()).map(Destination::Node)) {
+        let destinations = [Destination::Primary, Destination::Primary].into_iter();
+        for destination in destinations.chain((0..cluster.data_nodes().len()).map(Destination::Node)) {
             let numbers = [next(), next()];
-            if aim != Destination::Primary {
-                crew.history.lock().unwrap().direct_clients.extend(numbers);
+            if destination != Destination::Primary {
+                group.history.lock().unwrap().direct_clients.extend(numbers);
             }
-            tasks.push(tokio::spawn(load_lists::client(crew.clone(), numbers[0], aim)));
-            tasks.push(tokio::spawn(load_register::client(crew.clone(), numbers[1], aim)));
+            tasks.push(tokio::spawn(load_lists::client(
+                group.clone(),
+                numbers[0],
+                destination,
+            )));
+            tasks.push(tokio::spawn(load_register::client(
+                group.clone(),
+                numbers[1],
+                destination,
+            )));
         }
-        for aim in [Destination::Primary, Destination::Primary] {
-            tasks.push(tokio::spawn(load_bank::client(crew.clone(), next(), aim)));
+        for destination in [Destination::Primary, Destination::Primary] {
+            tasks.push(tokio::spawn(load_bank::client(
+                group.clone(),
+                next(),
+                destination,
+            )));
         }
         for node in 0..cluster.data_nodes().len() {
-            tasks.push(tokio::spawn(load_standby::client(crew.clone(), next(), node)));
+            tasks.push(tokio::spawn(load_standby::client(group.clone(), next(), node)));
         }
-        tasks.push(tokio::spawn(load_cancel::client(crew.clone(), next())));
+        tasks.push(tokio::spawn(load_cancel::client(group.clone(), next())));
         Ok(Self {
-            crew,
+            group,
             tasks,
             writer: Writer::start_paced(cluster, PACE),
-            pinned: Pinned::start_all(cluster),
+            pinned: PinnedWriter::start_all(cluster),
         })
     }
 
     /// Waits until so many transactions sent from now on are acknowledged; false when the deadline came first.
-    pub async fn flows(&self, commits: usize, deadline_s: u64) -> bool {
+    pub async fn await_commits(&self, commits: usize, deadline_s: u64) -> bool {
         let since = matriarch_base::clock::boot_ns();
         while self.writer.acked_since(since) + self.acknowledged_since(since) < commits {
             if matriarch_base::clock::boot_ns() - since > deadline_s * 1_000_000_000 {
@@ -113,14 +125,14 @@ impl Load {
     }
 
     fn acknowledged_since(&self, since: u64) -> usize {
-        let history = self.crew.history.lock().unwrap();
+        let history = self.group.history.lock().unwrap();
         let acknowledged = history.acknowledged();
         acknowledged.iter().filter(|call| call.begin > since).count()
     }
 
     /// Whether a write sent after this moment was acknowledged by a node that is not one of these.
-    pub fn flows_elsewhere(&self, nodes: &[usize], since: u64) -> bool {
-        let history = self.crew.history.lock().unwrap();
+    pub fn has_committed_elsewhere(&self, nodes: &[usize], since: u64) -> bool {
+        let history = self.group.history.lock().unwrap();
         history
             .acknowledged()
             .iter()
@@ -129,25 +141,28 @@ impl Load {
 
     /// Ends everybody and hands over what they did.
     pub async fn stop(self) -> History {
-        self.crew.stop.store(true, Ordering::SeqCst);
+        self.group.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
             task.await.expect("a client's task ends");
         }
         let mut rows = self.writer.stop().await;
-        rows.append(&mut Pinned::stop_all(self.pinned).await);
-        let mut history = std::mem::take(&mut *self.crew.history.lock().unwrap());
+        rows.append(&mut PinnedWriter::stop_all(self.pinned).await);
+        let mut history = std::mem::take(&mut *self.group.history.lock().unwrap());
         history.rows.append(&mut rows);
         history
     }
 }
 
 /// One client's life: connect, work until something goes wrong, connect again.
-pub async fn live<Fut>(crew: &ClientGroup, aim: Destination, mut work: impl FnMut(Session) -> Fut)
-where
+pub async fn reconnect_loop<Fut>(
+    group: &ClientGroup,
+    destination: Destination,
+    mut work: impl FnMut(Session) -> Fut,
+) where
     Fut: Future<Output = ()>,
 {
-    while crew.goes_on() {
-        match Session::open(aim, &crew.apis).await {
+    while group.is_running() {
+        match Session::open(destination, &group.apis).await {
             Some(session) => work(session).await,
             None => tokio::time::sleep(RETRY).await,
         }

@@ -12,41 +12,41 @@ pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY 
      CREATE TABLE IF NOT EXISTS ledger (id bigint, source bigint, target bigint, amount bigint); \
      INSERT INTO accounts SELECT n, 100 FROM generate_series(1, 8) AS n ON CONFLICT DO NOTHING";
 /// All money there is.
-pub const MONEY: i64 = 800;
+pub const TOTAL_BALANCE: i64 = 800;
 /// Accounts.
 const ACCOUNTS: u64 = 8;
 /// Pause between two operations.
 const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
+pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
-    load::live(&crew, aim, |session| {
+    load::reconnect_loop(&group, destination, |session| {
         let mut rng = Rng::new(rng.next_u64());
-        let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut rng).await }
+        let group = group.clone();
+        async move { work(&group, number, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
-    while crew.goes_on() {
-        let fate = if rng.one_in(5) {
-            count(crew, number, session).await
+async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
+    while group.is_running() {
+        let outcome = if rng.one_in(5) {
+            count(group, number, session).await
         } else {
-            transfer(crew, number, session, rng).await
+            transfer(group, number, session, rng).await
         };
-        if fate == OperationOutcome::Unknown || session.client.is_closed() {
+        if outcome == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
-        if fate == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
+        if outcome == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
             return;
         }
         tokio::time::sleep(PACE).await;
     }
 }
 
-async fn count(crew: &ClientGroup, number: u32, session: &Session) -> OperationOutcome {
+async fn count(group: &ClientGroup, number: u32, session: &Session) -> OperationOutcome {
     let mut call = session.call(number);
     let Ok(statement) = session.prepare("SELECT sum(balance)::bigint FROM accounts").await else {
         return OperationOutcome::Failed;
@@ -55,35 +55,40 @@ async fn count(crew: &ClientGroup, number: u32, session: &Session) -> OperationO
         return OperationOutcome::Failed;
     };
     call.end = boot_ns();
-    call.fate = OperationOutcome::Ok;
+    call.outcome = OperationOutcome::Ok;
     let total = Total {
         call,
         sum: rows[0].get(0),
         on_standby: false,
     };
-    crew.history.lock().unwrap().totals.push(total);
+    group.history.lock().unwrap().totals.push(total);
     OperationOutcome::Ok
 }
 
-async fn transfer(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) -> OperationOutcome {
+async fn transfer(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) -> OperationOutcome {
     let mut call = session.call(number);
-    let id = crew.number();
-    let before = session.unwaited();
+    let id = group.number();
+    let before = session.unreplicated();
     if fill(session, rng, id, &mut call).await.is_ok() {
-        call.fate = match session.run("COMMIT").await {
+        call.outcome = match session.run("COMMIT").await {
             Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
-        let unwaited = session.unwaited() - before;
-        if unwaited > 0 {
-            crew.note_unwaited(unwaited);
-            call.fate = OperationOutcome::Unknown;
+        let unreplicated = session.unreplicated() - before;
+        if unreplicated > 0 {
+            group.count_unreplicated(unreplicated);
+            call.outcome = OperationOutcome::Unknown;
         }
     }
     call.end = boot_ns();
-    let fate = call.fate;
-    crew.history.lock().unwrap().transfers.push(Transfer { call, id });
-    fate
+    let outcome = call.outcome;
+    group
+        .history
+        .lock()
+        .unwrap()
+        .transfers
+        .push(Transfer { call, id });
+    outcome
 }
 
 /// Everything up to the commit. Accounts are locked in one order, so that nobody waits in a circle.

@@ -10,24 +10,24 @@ use std::time::Duration;
 use tokio_postgres::{NoTls, Statement};
 
 /// When it loses patience.
-const PATIENCE: Duration = Duration::from_millis(300);
+const WAIT_LIMIT: Duration = Duration::from_millis(300);
 /// Pause between two rows.
 const PACE: Duration = Duration::from_millis(10);
 /// Its rows' writer.
 const WRITER: i32 = 50;
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: ClientGroup, number: u32) {
+pub async fn client(group: ClientGroup, number: u32) {
     let mut rng = Rng::new(u64::from(number));
-    load::live(&crew, Destination::Primary, |session| {
+    load::reconnect_loop(&group, Destination::Primary, |session| {
         let mut rng = Rng::new(rng.next_u64());
-        let crew = crew.clone();
-        async move { work(&crew, &session, &mut rng).await }
+        let group = group.clone();
+        async move { work(&group, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &ClientGroup, session: &Session, rng: &mut Rng) {
+async fn work(group: &ClientGroup, session: &Session, rng: &mut Rng) {
     // The sleep takes longer than the patience now and then, so that also without a standby something is cancelled.
     let text = concat!(
         "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
@@ -36,11 +36,11 @@ async fn work(crew: &ClientGroup, session: &Session, rng: &mut Rng) {
     let Ok(insert) = session.prepare(text).await else {
         return;
     };
-    while crew.goes_on() {
+    while group.is_running() {
         let sleep = if rng.one_in(20) { 0.29 } else { 0.0 };
-        let (write, fate) = insert_one(crew, session, &insert, sleep).await;
-        crew.history.lock().unwrap().rows.push(write);
-        if fate == OperationOutcome::Unknown || session.client.is_closed() {
+        let (write, operation_outcome) = insert_one(group, session, &insert, sleep).await;
+        group.history.lock().unwrap().rows.push(write);
+        if operation_outcome == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
         tokio::time::sleep(PACE).await;
@@ -48,17 +48,17 @@ async fn work(crew: &ClientGroup, session: &Session, rng: &mut Rng) {
 }
 
 async fn insert_one(
-    crew: &ClientGroup,
+    group: &ClientGroup,
     session: &Session,
     insert: &Statement,
     sleep: f64,
 ) -> (Write, OperationOutcome) {
-    let seq = crew.number();
-    let before = session.unwaited();
+    let seq = group.number();
+    let before = session.unreplicated();
     let sent = boot_ns();
     let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 3] = [&WRITER, &seq, &sleep];
     let mut answer = std::pin::pin!(session.rows(insert, &parameters));
-    let in_time = tokio::time::timeout(PATIENCE, &mut answer).await;
+    let in_time = tokio::time::timeout(WAIT_LIMIT, &mut answer).await;
     let answer = match in_time {
         Ok(answer) => answer,
         Err(_) => {
@@ -68,10 +68,10 @@ async fn insert_one(
             answer.await
         }
     };
-    let unwaited = session.unwaited() - before;
-    crew.note_unwaited(unwaited);
-    let (outcome, fate) = match &answer {
-        Ok(_) if unwaited > 0 => (Outcome::Unknown, OperationOutcome::Unknown),
+    let unreplicated = session.unreplicated() - before;
+    group.count_unreplicated(unreplicated);
+    let (outcome, operation_outcome) = match &answer {
+        Ok(_) if unreplicated > 0 => (Outcome::Unknown, OperationOutcome::Unknown),
         Ok(rows) => (
             Outcome::Acked {
                 timeline: rows[0].get(0),
@@ -80,7 +80,7 @@ async fn insert_one(
         ),
         Err(failure) => match failure.of_commit() {
             OperationOutcome::Failed => (Outcome::Refused, OperationOutcome::Failed),
-            fate => (Outcome::Unknown, fate),
+            operation_outcome => (Outcome::Unknown, operation_outcome),
         },
     };
     let write = Write {
@@ -92,5 +92,5 @@ async fn insert_one(
         ended: boot_ns(),
         outcome,
     };
-    (write, fate)
+    (write, operation_outcome)
 }

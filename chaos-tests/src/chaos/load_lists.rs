@@ -18,12 +18,12 @@ const PER_LIST: i64 = 400;
 const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
+pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
-    load::live(&crew, aim, |session| {
+    load::reconnect_loop(&group, destination, |session| {
         let mut rng = Rng::new(rng.next_u64());
-        let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut rng).await }
+        let group = group.clone();
+        async move { work(&group, number, &session, &mut rng).await }
     })
     .await;
 }
@@ -34,20 +34,20 @@ struct Statements {
     stamp: Statement,
 }
 
-async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
+async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
     let Ok(statements) = prepare(session).await else {
         return;
     };
-    while crew.goes_on() {
-        let txn = transact(crew, number, session, &statements, rng).await;
-        let fate = txn.call.fate;
+    while group.is_running() {
+        let txn = transact(group, number, session, &statements, rng).await;
+        let outcome = txn.call.outcome;
         let steps = txn.steps.len();
-        let is_broken = session.client.is_closed() || fate == OperationOutcome::Unknown;
-        crew.history.lock().unwrap().lists.push(txn);
+        let is_broken = session.client.is_closed() || outcome == OperationOutcome::Unknown;
+        group.history.lock().unwrap().lists.push(txn);
         if is_broken {
             return;
         }
-        if fate == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
+        if outcome == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
             return;
         }
         // A server that refuses all is asked less often.
@@ -69,7 +69,7 @@ async fn prepare(session: &Session) -> Result<Statements, Failure> {
 }
 
 async fn transact(
-    crew: &ClientGroup,
+    group: &ClientGroup,
     number: u32,
     session: &Session,
     statements: &Statements,
@@ -77,17 +77,17 @@ async fn transact(
 ) -> ListTxn {
     let mut call = session.call(number);
     let mut steps = Vec::new();
-    let before = session.unwaited();
-    let done = fill(crew, session, statements, rng, &mut call, &mut steps).await;
+    let before = session.unreplicated();
+    let done = fill(group, session, statements, rng, &mut call, &mut steps).await;
     if done.is_ok() {
-        call.fate = match session.run("COMMIT").await {
+        call.outcome = match session.run("COMMIT").await {
             Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
-        let unwaited = session.unwaited() - before;
-        if unwaited > 0 {
-            crew.note_unwaited(unwaited);
-            call.fate = OperationOutcome::Unknown;
+        let unreplicated = session.unreplicated() - before;
+        if unreplicated > 0 {
+            group.count_unreplicated(unreplicated);
+            call.outcome = OperationOutcome::Unknown;
         }
     }
     call.end = boot_ns();
@@ -96,7 +96,7 @@ async fn transact(
 
 /// Everything up to the commit. What fails here has certainly not been committed.
 async fn fill(
-    crew: &ClientGroup,
+    group: &ClientGroup,
     session: &Session,
     statements: &Statements,
     rng: &mut Rng,
@@ -105,7 +105,7 @@ async fn fill(
 ) -> Result<(), Failure> {
     session.run("BEGIN ISOLATION LEVEL SERIALIZABLE").await?;
     for _ in 0..rng.between(1, 4) {
-        let value = crew.number();
+        let value = group.number();
         let key = value / PER_LIST * 10 + i64::try_from(rng.below(ACTIVE)).unwrap();
         if rng.one_in(2) {
             steps.push(Step::Append(key, value));

@@ -16,17 +16,17 @@ const REGISTERS: u64 = 3;
 const PACE: Duration = Duration::from_millis(15);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
+pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
-    load::live(&crew, aim, |session| {
+    load::reconnect_loop(&group, destination, |session| {
         let mut rng = Rng::new(rng.next_u64());
-        let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut rng).await }
+        let group = group.clone();
+        async move { work(&group, number, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
+async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
     let read = format!("SELECT v, version, {STAMP} FROM registers WHERE k = $1");
     let set = format!(
         "UPDATE registers SET v = $2, version = version + 1 WHERE k = $1 AND v = $3 \
@@ -36,47 +36,47 @@ async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng)
         return;
     };
     let mut last = 0;
-    while crew.goes_on() {
+    while group.is_running() {
         let key = i64::try_from(rng.below(REGISTERS)).unwrap();
-        let wrote = (!rng.one_in(3)).then(|| crew.number());
+        let wrote = (!rng.one_in(3)).then(|| group.number());
         let expected: i64 = last;
         let mut call = session.call(number);
-        let before = session.unwaited();
+        let before = session.unreplicated();
         let answer = match &wrote {
             None => session.rows(&read, &[&key]).await,
             Some(value) => session.rows(&set, &[&key, value, &expected]).await,
         };
-        let mut saw = None;
-        call.fate = match &answer {
+        let mut observed = None;
+        call.outcome = match &answer {
             Ok(rows) => {
                 if let Some(row) = rows.first() {
-                    saw = Some((row.get(0), row.get(1)));
+                    observed = Some((row.get(0), row.get(1)));
                     (call.timeline, call.lsn) = (row.get(2), row.get(3));
                 }
                 OperationOutcome::Ok
             }
             Err(failure) => failure.of_commit(),
         };
-        let unwaited = session.unwaited() - before;
-        if unwaited > 0 {
-            crew.note_unwaited(unwaited);
-            call.fate = OperationOutcome::Unknown;
+        let unreplicated = session.unreplicated() - before;
+        if unreplicated > 0 {
+            group.count_unreplicated(unreplicated);
+            call.outcome = OperationOutcome::Unknown;
         }
         call.end = boot_ns();
-        let fate = call.fate;
+        let outcome = call.outcome;
         let op = RegisterOp {
             call,
             key,
             wrote,
-            saw,
+            observed,
         };
         // The next comparison is with a register of the same number only by chance: some must fail.
-        last = saw.map_or(last, |(value, _)| value);
-        crew.history.lock().unwrap().registers.push(op);
-        if fate == OperationOutcome::Unknown || session.client.is_closed() {
+        last = observed.map_or(last, |(value, _)| value);
+        group.history.lock().unwrap().registers.push(op);
+        if outcome == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
-        let pause = if fate == OperationOutcome::Failed {
+        let pause = if outcome == OperationOutcome::Failed {
             PACE * 4
         } else {
             PACE

@@ -15,29 +15,29 @@ const LISTS: &str = "SELECT k, v FROM lists WHERE pg_is_in_recovery() ORDER BY k
 const TOTAL: &str = "SELECT sum(balance)::bigint FROM accounts WHERE pg_is_in_recovery()";
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: ClientGroup, number: u32, node: usize) {
-    load::live(&crew, Destination::Node(node), |session| {
-        let crew = crew.clone();
+pub async fn client(group: ClientGroup, number: u32, node: usize) {
+    load::reconnect_loop(&group, Destination::Node(node), |session| {
+        let group = group.clone();
         async move {
             // Whatever fails here is a read that told nothing.
-            let _ = work(&crew, number, &session).await;
+            let _ = work(&group, number, &session).await;
         }
     })
     .await;
 }
 
-async fn work(crew: &ClientGroup, number: u32, session: &Session) -> Result<(), Failure> {
+async fn work(group: &ClientGroup, number: u32, session: &Session) -> Result<(), Failure> {
     let lists = session.prepare(LISTS).await?;
     let total = session.prepare(TOTAL).await?;
-    while crew.goes_on() {
-        read(crew, session.call(number), session, &lists, &total).await?;
+    while group.is_running() {
+        read(group, session.call(number), session, &lists, &total).await?;
         tokio::time::sleep(PACE).await;
     }
     Ok(())
 }
 
 async fn read(
-    crew: &ClientGroup,
+    group: &ClientGroup,
     mut call: Call,
     session: &Session,
     lists: &Statement,
@@ -51,8 +51,8 @@ async fn read(
         .collect();
     let sum: Option<i64> = session.rows(total, &[]).await?[0].get(0);
     call.end = boot_ns();
-    call.fate = OperationOutcome::Ok;
-    let mut history = crew.history.lock().unwrap();
+    call.outcome = OperationOutcome::Ok;
+    let mut history = group.history.lock().unwrap();
     if let Some(sum) = sum {
         history.totals.push(Total {
             call: call.clone(),

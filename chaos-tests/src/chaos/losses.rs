@@ -3,7 +3,7 @@
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, History, OperationOutcome, Step};
 use crate::chaos::registers;
-use crate::chaos::verdict::{Mode, Verdict, fates_of_rows};
+use crate::chaos::verdict::{Mode, Verdict, row_outcomes};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// `maximum_lag_on_failover` where nobody set it.
@@ -20,7 +20,7 @@ pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u6
         bound(history, &lost, &known, ttl_ms, verdict);
     } else {
         let found: Vec<String> = lost.iter().map(|call| format!("{call:?}")).collect();
-        verdict.blame("an acknowledged write is lost", &found);
+        verdict.add_violations("an acknowledged write is lost", &found);
     }
     let wrong: Vec<String> = final_state
         .ledger
@@ -28,16 +28,16 @@ pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u6
         .filter(|(_, count)| **count > 1)
         .map(|(id, count)| format!("transfer {id} is there {count} times"))
         .collect();
-    verdict.blame("a write was repeated", &wrong);
+    verdict.add_violations("a write was repeated", &wrong);
     let failed: Vec<String> = history
         .transfers
         .iter()
         .filter(|transfer| {
-            transfer.call.fate == OperationOutcome::Failed && final_state.ledger.contains_key(&transfer.id)
+            transfer.call.outcome == OperationOutcome::Failed && final_state.ledger.contains_key(&transfer.id)
         })
         .map(|transfer| format!("{transfer:?}"))
         .collect();
-    verdict.blame("a write that failed is there", &failed);
+    verdict.add_violations("a write that failed is there", &failed);
     vanished(history, final_state, &known, mode, verdict);
 }
 
@@ -45,16 +45,16 @@ pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u6
 fn lost_calls(history: &History, final_state: &FinalState, known: &HashSet<i64>) -> Vec<Call> {
     let lists = history.lists.iter().filter(|txn| {
         let is_gone = |step: &Step| matches!(step, Step::Append(_, value) if !known.contains(value));
-        txn.call.fate == OperationOutcome::Ok && txn.steps.iter().any(is_gone)
+        txn.call.outcome == OperationOutcome::Ok && txn.steps.iter().any(is_gone)
     });
     let transfers = history.transfers.iter().filter(|transfer| {
-        transfer.call.fate == OperationOutcome::Ok && !final_state.ledger.contains_key(&transfer.id)
+        transfer.call.outcome == OperationOutcome::Ok && !final_state.ledger.contains_key(&transfer.id)
     });
     let is_discarded = registers::discarded(&history.registers, final_state);
     let registers = history
         .registers
         .iter()
-        .filter(|op| op.call.fate == OperationOutcome::Ok && op.wrote.is_some() && is_discarded(op));
+        .filter(|op| op.call.outcome == OperationOutcome::Ok && op.wrote.is_some() && is_discarded(op));
     lists
         .map(|txn| &txn.call)
         .chain(transfers.map(|transfer| &transfer.call))
@@ -65,29 +65,29 @@ fn lost_calls(history: &History, final_state: &FinalState, known: &HashSet<i64>)
 
 /// Numbered rows; returns how many acknowledged ones are gone.
 fn rows(history: &History, final_state: &FinalState, mode: Mode, verdict: &mut Verdict) -> usize {
-    let fates = fates_of_rows(history);
+    let outcomes = row_outcomes(history);
     let found: Vec<String> = final_state
         .rows
         .iter()
         .filter(|(_, count)| **count > 1)
         .map(|(row, count)| format!("row {row:?} is there {count} times"))
         .collect();
-    verdict.blame("a write was repeated", &found);
+    verdict.add_violations("a write was repeated", &found);
     let found: Vec<String> = final_state
         .rows
         .keys()
-        .filter(|row| fates.get(row) == Some(&OperationOutcome::Failed))
+        .filter(|row| outcomes.get(row) == Some(&OperationOutcome::Failed))
         .map(|row| format!("row {row:?}"))
         .collect();
-    verdict.blame("a write that failed is there", &found);
-    let weighed = crate::oracle::weigh(&final_state.rows, &history.rows);
-    let found: Vec<String> = weighed.holes.iter().map(|row| format!("{row:?}")).collect();
-    verdict.blame("an acknowledged row is missing in the middle", &found);
+    verdict.add_violations("a write that failed is there", &found);
+    let checked = crate::oracle::check_rows(&final_state.rows, &history.rows);
+    let found: Vec<String> = checked.holes.iter().map(|row| format!("{row:?}")).collect();
+    verdict.add_violations("an acknowledged row is missing in the middle", &found);
     if mode != Mode::Async {
-        let found: Vec<String> = weighed.lost.iter().map(|row| format!("{row:?}")).collect();
-        verdict.blame("an acknowledged row is lost", &found);
+        let found: Vec<String> = checked.lost.iter().map(|row| format!("{row:?}")).collect();
+        verdict.add_violations("an acknowledged row is lost", &found);
     }
-    weighed.lost.len()
+    checked.lost.len()
 }
 
 /// In async mode what is lost spans at most the permitted lag and what one ttl can write.
@@ -116,7 +116,7 @@ fn bound(history: &History, lost: &[Call], known: &HashSet<i64>, ttl_ms: u64, ve
         let newest_kept = all()
             .filter(|txn| {
                 let is_there = |step: &Step| matches!(step, Step::Append(_, value) if known.contains(value));
-                txn.call.fate == OperationOutcome::Ok && txn.steps.iter().any(is_there)
+                txn.call.outcome == OperationOutcome::Ok && txn.steps.iter().any(is_there)
             })
             .max_by_key(|txn| txn.call.begin);
         if let Some(kept) = newest_kept
@@ -135,7 +135,7 @@ fn bound(history: &History, lost: &[Call], known: &HashSet<i64>, ttl_ms: u64, ve
         }
     }
     verdict.count("longest lost span of WAL, bytes", longest);
-    verdict.blame("more was lost than the lag limit allows", &found);
+    verdict.add_violations("more was lost than the lag limit allows", &found);
 }
 
 /// What was read is there in the end, at the same place of the same list. Without synchronous replication it may be lost
@@ -149,12 +149,12 @@ fn vanished(
     verdict: &mut Verdict,
 ) {
     let empty = Vec::new();
-    let fates: HashMap<i64, OperationOutcome> = history
+    let outcomes: HashMap<i64, OperationOutcome> = history
         .lists
         .iter()
         .flat_map(|txn| {
             txn.steps.iter().filter_map(|step| match step {
-                Step::Append(_, value) => Some((*value, txn.call.fate)),
+                Step::Append(_, value) => Some((*value, txn.call.outcome)),
                 Step::Read(..) => None,
             })
         })
@@ -162,7 +162,7 @@ fn vanished(
     let on_primary = history
         .lists
         .iter()
-        .filter(|txn| txn.call.fate == OperationOutcome::Ok)
+        .filter(|txn| txn.call.outcome == OperationOutcome::Ok)
         .flat_map(|txn| {
             txn.steps.iter().filter_map(move |step| match step {
                 Step::Read(key, seen) => Some((&txn.call, *key, seen)),
@@ -178,7 +178,7 @@ fn vanished(
         let last = final_state.lists.get(&key).unwrap_or(&empty);
         let same = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
         for value in &seen[same..] {
-            match fates.get(value) {
+            match outcomes.get(value) {
                 Some(OperationOutcome::Failed) => {
                     wrong.push(format!("{value} of a failed transaction, by {call:?}"))
                 }
@@ -186,8 +186,8 @@ fn vanished(
                 _ if known.contains(value) => {
                     wrong.push(format!("{value} elsewhere in list {key}, by {call:?}"));
                 }
-                Some(fate)
-                    if mode != Mode::Async && (*fate == OperationOutcome::Ok || call.timeline != 0) =>
+                Some(outcome)
+                    if mode != Mode::Async && (*outcome == OperationOutcome::Ok || call.timeline != 0) =>
                 {
                     wrong.push(format!("{value} of list {key}, which is gone, by {call:?}"));
                 }
@@ -198,5 +198,5 @@ fn vanished(
         }
     }
     verdict.count("values read and lost later", gone.len());
-    verdict.blame("what was read is gone or was never there", &wrong);
+    verdict.add_violations("what was read is gone or was never there", &wrong);
 }

@@ -20,7 +20,7 @@
 //! Caveats: one kernel, so one boot-time clock for all nodes; a seed repeats the schedule, not the cluster's state at
 //! that moment. Entering a testbed moves the calling thread into other namespaces for good.
 pub mod availability;
-pub mod cable;
+pub mod delayed_link;
 pub mod disk;
 mod error;
 pub mod fault;

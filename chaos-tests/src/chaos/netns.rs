@@ -14,7 +14,7 @@ pub struct Netns(File);
 impl Netns {
     /// A new one with nothing but a loopback device, which is up.
     pub fn new() -> Result<Self, Error> {
-        let made = std::thread::scope(|scope| {
+        let created = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET)
                     .map_err(|error| format!("unshare of a network: {error}"))?;
@@ -22,7 +22,7 @@ impl Netns {
             });
             thread.join().expect("the thread that makes a namespace")
         })?;
-        let netns = Self(made);
+        let netns = Self(created);
         netns.run("ip", &["link", "set", "lo", "up"])?;
         Ok(netns)
     }
@@ -74,8 +74,8 @@ impl Netns {
         if output.status.success() {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
         } else {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{program} {arguments:?}: {}", said.trim()).into())
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            Err(format!("{program} {arguments:?}: {}", stderr.trim()).into())
         }
     }
 }

@@ -14,7 +14,7 @@
 //! its own in the switch: no node can notice how it is made. Its counters are the witness.
 
 use crate::chaos::Error;
-use crate::chaos::cable::{Cable, Delay};
+use crate::chaos::delayed_link::{Delay, DelayedLink};
 use crate::chaos::netns::Netns;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -142,7 +142,7 @@ impl Network {
         let device = port.device();
         let home = match port {
             Port::Node(i) => {
-                let [near, far] = cable_ends(i);
+                let [near, far] = link_devices(i);
                 self.link(&far, &["name", &device])?;
                 self.switch
                     .run("ip", &["link", "add", &format!("b{i}"), "type", "bridge"])?;
@@ -152,7 +152,7 @@ impl Network {
                     &near,
                     &["name", "eth0", "netns", &home.path().display().to_string()],
                 )?;
-                self.short_cable(i)?;
+                self.connect_directly(i)?;
                 home
             }
             Port::Clients => {
@@ -223,21 +223,21 @@ impl Network {
     }
 
     /// Connects a node's port with the switch.
-    pub fn short_cable(&self, i: usize) -> Result<(), Error> {
-        for end in cable_ends(i) {
+    pub fn connect_directly(&self, i: usize) -> Result<(), Error> {
+        for end in link_devices(i) {
             self.switch
                 .run("ip", &["link", "set", &end, "master", &format!("b{i}"), "up"])?;
         }
         Ok(())
     }
 
-    /// Connects it by a slow cable instead, until that is dropped and `short_cable` is called.
-    pub fn long_cable(&self, i: usize, delay: Delay) -> Result<Cable, Error> {
-        let [near, far] = cable_ends(i);
+    /// Connects it by a slow cable instead, until that is dropped and `connect_directly` is called.
+    pub fn connect_with_delay(&self, i: usize, delay: Delay) -> Result<DelayedLink, Error> {
+        let [near, far] = link_devices(i);
         for end in [&near, &far] {
             self.switch.run("ip", &["link", "set", end, "nomaster"])?;
         }
-        Cable::new(&self.switch, [&near, &far], delay)
+        DelayedLink::new(&self.switch, [&near, &far], delay)
     }
 
     /// Where a node lives.
@@ -257,16 +257,16 @@ impl Network {
     }
 
     /// Cuts these ways under this name.
-    pub fn cut(&self, name: &str, ways: &[Direction]) -> Result<(), Error> {
+    pub fn cut(&self, name: &str, directions: &[Direction]) -> Result<(), Error> {
         let mut text = format!(
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
         );
-        for way in ways {
-            let (from, to) = (way.from.devices(), way.to.devices());
-            let only = way
+        for direction in directions {
+            let (from, to) = (direction.from.devices(), direction.to.devices());
+            let only = direction
                 .source_port
                 .map_or_else(String::new, |port| format!("ether type ip tcp sport {port} "));
-            let loss = way.loss.condition();
+            let loss = direction.loss.condition();
             text.push_str(&format!(
                 "  iifname {from} oifname {to} {only}{loss}counter drop\n"
             ));
@@ -276,7 +276,7 @@ impl Network {
     }
 
     /// How many packets a cut has swallowed so far, for each of its ways.
-    pub fn swallowed(&self, name: &str) -> Result<Vec<u64>, Error> {
+    pub fn dropped_packets(&self, name: &str) -> Result<Vec<u64>, Error> {
         let text = self.switch.run("nft", &["list", "table", "bridge", name])?;
         Ok(text
             .lines()
@@ -300,7 +300,7 @@ impl Network {
 }
 
 /// The ends of a node's cable: its own, and that at its port of the switch.
-fn cable_ends(i: usize) -> [String; 2] {
+fn link_devices(i: usize) -> [String; 2] {
     [format!("n{i}"), format!("m{i}")]
 }
 

@@ -55,11 +55,11 @@ impl Preload {
     /// From now on every sync of this program fails.
     pub fn begin(&self, program: &str) -> Result<(), Error> {
         let mark = self.marks.join(program);
-        let made = fs::write(&mark, "").and_then(|()| {
+        let created = fs::write(&mark, "").and_then(|()| {
             // PostgreSQL's processes are another user's.
             fs::set_permissions(&mark, fs::Permissions::from_mode(0o666))
         });
-        made.map_err(Error::from)
+        created.map_err(Error::from)
     }
 
     /// How many have failed.

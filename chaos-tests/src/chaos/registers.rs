@@ -9,14 +9,14 @@ pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
     let mut groups: BTreeMap<(i64, i32), Vec<&RegisterOp>> = BTreeMap::new();
     for op in ops
         .iter()
-        .filter(|op| op.call.fate == OperationOutcome::Ok && op.saw.is_some())
+        .filter(|op| op.call.outcome == OperationOutcome::Ok && op.observed.is_some())
     {
-        let world = if each_timeline { op.call.timeline } else { 0 };
-        groups.entry((op.key, world)).or_default().push(op);
+        let timeline = if each_timeline { op.call.timeline } else { 0 };
+        groups.entry((op.key, timeline)).or_default().push(op);
     }
     groups
         .iter()
-        .flat_map(|((key, world), group)| check_one(*key, *world, group))
+        .flat_map(|((key, timeline), group)| check_one(*key, *timeline, group))
         .collect()
 }
 
@@ -24,13 +24,13 @@ pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
 pub fn discarded<'a>(ops: &[RegisterOp], last: &'a FinalState) -> impl Fn(&RegisterOp) -> bool + use<'a> {
     // For each key and version: the highest timeline on which it was seen, and its value there.
     let mut newest: HashMap<(i64, i64), (i32, i64)> = HashMap::new();
-    for (op, (value, version)) in ops.iter().filter_map(|op| Some((op, op.saw?))) {
+    for (op, (value, version)) in ops.iter().filter_map(|op| Some((op, op.observed?))) {
         let seen = (op.call.timeline, value);
         let entry = newest.entry((op.key, version)).or_insert(seen);
         *entry = seen.max(*entry);
     }
     move |op| {
-        op.saw.is_some_and(|(value, version)| {
+        op.observed.is_some_and(|(value, version)| {
             let (timeline, kept) = newest[&(op.key, version)];
             let last_version = last.registers.get(&op.key).map_or(0, |(_, version)| *version);
             version > last_version || (timeline > op.call.timeline && kept != value)
@@ -38,21 +38,21 @@ pub fn discarded<'a>(ops: &[RegisterOp], last: &'a FinalState) -> impl Fn(&Regis
     }
 }
 
-fn check_one(key: i64, world: i32, group: &[&RegisterOp]) -> Vec<String> {
+fn check_one(key: i64, timeline: i32, group: &[&RegisterOp]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut firsts: BTreeMap<i64, &RegisterOp> = BTreeMap::new();
-    for (op, (_, version)) in group.iter().filter_map(|op| Some((*op, op.saw?))) {
+    for (op, (_, version)) in group.iter().filter_map(|op| Some((*op, op.observed?))) {
         let first = *firsts.entry(version).or_insert(op);
-        if first.saw != op.saw {
+        if first.observed != op.observed {
             let writer = group
                 .iter()
-                .find(|other| other.saw == first.saw && other.wrote.is_some());
+                .find(|other| other.observed == first.observed && other.wrote.is_some());
             wrong.push(format!(
-                "register {key} (timeline {world}): version {version} has two values: {first:?} and {op:?}; the first was acknowledged to {writer:?}"
+                "register {key} (timeline {timeline}): version {version} has two values: {first:?} and {op:?}; the first was acknowledged to {writer:?}"
             ));
         }
     }
-    let version = |op: &RegisterOp| op.saw.map_or(0, |(_, version)| version);
+    let version = |op: &RegisterOp| op.observed.map_or(0, |(_, version)| version);
     let mut by_end: Vec<&RegisterOp> = group.to_vec();
     by_end.sort_by_key(|op| op.call.end);
     let mut by_begin: Vec<&RegisterOp> = group.to_vec();
@@ -69,7 +69,7 @@ fn check_one(key: i64, world: i32, group: &[&RegisterOp]) -> Vec<String> {
         let is_new = version(op) > floor || (op.wrote.is_none() && version(op) == floor);
         if !is_new {
             wrong.push(format!(
-                "register {key} (timeline {world}): {op:?} came after {newest:?}"
+                "register {key} (timeline {timeline}): {op:?} came after {newest:?}"
             ));
         }
     }
@@ -81,13 +81,13 @@ mod tests {
     use super::*;
     use crate::chaos::history::Call;
 
-    fn op(begin: u64, end: u64, timeline: i32, wrote: Option<i64>, saw: (i64, i64)) -> RegisterOp {
+    fn op(begin: u64, end: u64, timeline: i32, wrote: Option<i64>, observed: (i64, i64)) -> RegisterOp {
         let call = Call {
             client: 0,
             node: 0,
             begin,
             end,
-            fate: OperationOutcome::Ok,
+            outcome: OperationOutcome::Ok,
             timeline,
             lsn: 0,
         };
@@ -95,7 +95,7 @@ mod tests {
             call,
             key: 1,
             wrote,
-            saw: Some(saw),
+            observed: Some(observed),
         }
     }
 

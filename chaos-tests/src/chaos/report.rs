@@ -20,17 +20,17 @@ const STYLE: &str = "body{font:14px sans-serif;margin:2em;color:#222}h1{font-siz
 
 /// The page.
 pub fn page(run: &Run) -> String {
-    let class = if run.is_good() { "ok" } else { "bad" };
+    let class = if run.has_passed() { "ok" } else { "bad" };
     let mut html = format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>chaos, seed {}</title><style>{STYLE}</style>\
          <h1 class={class}>{}</h1>\n",
         run.seed,
-        escape(&run.sentence())
+        escape(&run.summary())
     );
     html.push_str(&time_line(run));
     for (title, lines) in [
         ("Violations", &run.verdict.violations),
-        ("Known limits that were seen", &run.verdict.excused),
+        ("Known limits that were seen", &run.verdict.known_limits),
         ("Skipped on this machine", &run.skipped),
         ("Aimed at nothing", &run.missed),
     ] {
@@ -48,11 +48,11 @@ pub fn page(run: &Run) -> String {
         let _ = write!(
             html,
             "<tr><td>{:.1}<td>{}<td>{:.1}<td>{}<td>{}</tr>",
-            seconds(healed.injected.since - run.begun),
+            seconds(healed.injected.since - run.started),
             healed.injected.fault.name(),
             seconds(healed.over - healed.injected.since),
-            escape(&healed.injected.witness),
-            escape(&run.said(healed)),
+            escape(&healed.injected.evidence),
+            escape(&run.undo_messages(healed)),
         );
     }
     html.push_str("</table><h2>Numbers</h2><table>");
@@ -64,20 +64,20 @@ pub fn page(run: &Run) -> String {
 }
 
 struct Scale {
-    begun: u64,
+    started: u64,
     length: f64,
 }
 
 impl Scale {
     fn x(&self, at: u64) -> f64 {
-        LEFT + seconds(at.saturating_sub(self.begun)) / self.length * (WIDTH - LEFT - 10.0)
+        LEFT + seconds(at.saturating_sub(self.started)) / self.length * (WIDTH - LEFT - 10.0)
     }
 }
 
 fn time_line(run: &Run) -> String {
     let scale = Scale {
-        begun: run.begun,
-        length: seconds(run.ended - run.begun).max(1.0),
+        started: run.started,
+        length: seconds(run.ended - run.started).max(1.0),
     };
     let mut kinds: Vec<&str> = run
         .faults
@@ -96,7 +96,7 @@ fn time_line(run: &Run) -> String {
             .filter(|healed| healed.injected.fault.name() == kind)
         {
             let (from, to) = (scale.x(healed.injected.since), scale.x(healed.over));
-            let title = format!("{kind}: {}", escape(&healed.injected.witness));
+            let title = format!("{kind}: {}", escape(&healed.injected.evidence));
             bar(&mut body, (from, to), y, "#d9822b", &title);
         }
         y += LINE;
@@ -107,7 +107,7 @@ fn time_line(run: &Run) -> String {
         let samples: Vec<_> = run.samples.iter().filter(|sample| sample.node == node).collect();
         for pair in samples.windows(2) {
             let span = (scale.x(pair[0].at), scale.x(pair[1].at) + 0.3);
-            bar(&mut body, span, y, colour(pair[0].look), "");
+            bar(&mut body, span, y, colour(pair[0].view), "");
         }
         y += LINE;
     }
@@ -136,16 +136,16 @@ fn time_line(run: &Run) -> String {
 fn commits(run: &Run, scale: &Scale, top: f64, body: &mut String) -> f64 {
     const HEIGHT: f64 = 80.0;
     label(body, top + HEIGHT / 2.0, "commits/s");
-    let mut each = vec![0_u32; 1 + usize::try_from((run.ended - run.begun) / 1_000_000_000).unwrap()];
+    let mut each = vec![0_u32; 1 + usize::try_from((run.ended - run.started) / 1_000_000_000).unwrap()];
     for end in &run.acknowledged {
-        let second = usize::try_from(end.saturating_sub(run.begun) / 1_000_000_000).unwrap();
+        let second = usize::try_from(end.saturating_sub(run.started) / 1_000_000_000).unwrap();
         if let Some(count) = each.get_mut(second) {
             *count += 1;
         }
     }
     let most = f64::from(each.iter().copied().max().unwrap_or(1).max(1));
     for (second, count) in each.iter().enumerate() {
-        let at = run.begun + u64::try_from(second).unwrap() * 1_000_000_000;
+        let at = run.started + u64::try_from(second).unwrap() * 1_000_000_000;
         let height = f64::from(*count) / most * HEIGHT;
         let (from, to) = (scale.x(at), scale.x(at + 1_000_000_000));
         let _ = write!(
@@ -184,13 +184,13 @@ fn bar(body: &mut String, span: (f64, f64), y: f64, colour: &str, title: &str) {
     );
 }
 
-fn colour(look: ClientView) -> &'static str {
-    match look {
+fn colour(view: ClientView) -> &'static str {
+    match view {
         ClientView::Serving => "#176f2c",
         ClientView::Closed => "#9bd19b",
         ClientView::Streaming => "#4a78c2",
         ClientView::Other => "#bbb",
-        ClientView::Silent => "#444",
+        ClientView::Unreachable => "#444",
     }
 }
 

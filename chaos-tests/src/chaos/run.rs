@@ -22,11 +22,11 @@ use tokio::sync::OwnedMutexGuard;
 /// After the last fault everybody must be back within this time.
 const HEALTH_S: u64 = 60;
 /// A standby may take so long to replay the last commit.
-const LEVEL_NS: u64 = 20_000_000_000;
+const REPLAY_NS: u64 = 20_000_000_000;
 /// A busy primary may take so long to say that it is one.
-const TOLD_NS: u64 = 20_000_000_000;
+const RESPONSE_NS: u64 = 20_000_000_000;
 /// Rows that show that writes flow.
-const FLOW: usize = 20;
+const MIN_WRITES: usize = 20;
 
 /// What a run is made of.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub struct Plan {
     /// Length of a lease.
     pub ttl_ms: u64,
     /// Whether every step is told on standard error.
-    pub loud: bool,
+    pub verbose: bool,
     /// The major version that an operator upgrades to meanwhile.
     pub upgrade: Option<u32>,
     /// Whether it is a [soak run](soak).
@@ -58,7 +58,7 @@ pub struct Run {
     /// How commits were acknowledged.
     pub mode: Mode,
     /// Begin of the load.
-    pub begun: u64,
+    pub started: u64,
     /// End of the load.
     pub ended: u64,
     /// What happened.
@@ -77,32 +77,32 @@ pub struct Run {
     pub gaps: Vec<(u64, u64)>,
     /// What the oracle found.
     pub verdict: Verdict,
-    said: Vec<(u64, String)>,
+    undo_messages: Vec<(u64, String)>,
 }
 
 impl Run {
     /// Whether no promise was broken.
-    pub fn is_good(&self) -> bool {
+    pub fn has_passed(&self) -> bool {
         self.verdict.violations.is_empty()
     }
 
     /// The verdict in one line.
-    pub fn sentence(&self) -> String {
+    pub fn summary(&self) -> String {
         let count = |what: &str| {
             let found = self.verdict.counts.iter().find(|(name, _)| name == what);
             found.map_or("?".to_owned(), |(_, value)| value.clone())
         };
-        let word = if self.is_good() {
+        let result = if self.has_passed() {
             "good".to_owned()
         } else {
             format!("{} VIOLATIONS", self.verdict.violations.len())
         };
         format!(
-            "{word}: seed {}, mode {:?}, {:.0} s, {} faults, {} commits acknowledged, {} lost, longest gap {:.1} s, \
+            "{result}: seed {}, mode {:?}, {:.0} s, {} faults, {} commits acknowledged, {} lost, longest gap {:.1} s, \
              healthy after {} s",
             self.seed,
             self.mode,
-            seconds(self.ended - self.begun),
+            seconds(self.ended - self.started),
             self.faults.len(),
             count("acknowledged commits"),
             count("acknowledged writes lost"),
@@ -112,9 +112,9 @@ impl Run {
     }
 
     /// What was said when a fault was undone.
-    pub fn said(&self, healed: &UndoneFault) -> String {
+    pub fn undo_messages(&self, healed: &UndoneFault) -> String {
         let of_it = self
-            .said
+            .undo_messages
             .iter()
             .filter(|(since, _)| *since == healed.injected.since);
         of_it
@@ -154,12 +154,12 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let length_ms = u64::try_from(plan.length.as_millis()).unwrap();
     // An upgrade needs all nodes for a while, or it never comes to a switch.
     let stretch = if plan.upgrade.is_some() { 3 } else { 1 };
-    let mut entries = schedule::draw(plan.seed, length_ms / stretch, &kinds);
+    let mut entries = schedule::generate(plan.seed, length_ms / stretch, &kinds);
     entries.iter_mut().for_each(|entry| entry.at_ms *= stretch);
     if plan.is_soak {
         entries = soak::schedule(plan.seed, length_ms, &kinds);
     }
-    testbed.grow().await?;
+    testbed.start().await?;
     if let Some(production) = &mut testbed.production {
         production.start(&testbed.cluster).await?;
     }
@@ -175,46 +175,53 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let mut upgrader = plan
         .upgrade
         .map(|to| Upgrader::start(&testbed.cluster, testbed.production.as_ref(), to, delay));
-    let mut stage = Stage {
+    let mut injector = Injector {
         checks_availability: plan.upgrade.is_none() && testbed.cluster.options.sites.is_empty(),
         testbed,
-        begun: boot_ns(),
-        loud: plan.loud,
+        started: boot_ns(),
+        verbose: plan.verbose,
         active: Vec::new(),
         healed: Vec::new(),
         missed: Vec::new(),
-        said: Vec::new(),
+        undo_messages: Vec::new(),
         disturbances: Vec::new(),
     };
     let operator = workload.as_ref().and_then(Workload::operator);
-    stage.play(&entries, length_ms, operator, ends_early).await;
+    injector
+        .run_schedule(&entries, length_ms, operator, ends_early)
+        .await;
     if let Some(workload) = &mut workload {
-        workload.stop_operator(&mut stage.healed).await;
+        workload.stop_operator(&mut injector.healed).await;
     }
     let over = boot_ns();
     if let Some(upgrader) = &mut upgrader {
         let unfinished = tokio::select! {
             stopped = upgrader.stop() => stopped.err().map(|why| why.to_string()),
-            never = stage.supervise() => never,
+            never = injector.supervise() => never,
         };
-        stage.testbed.violations.extend(unfinished);
+        injector.testbed.violations.extend(unfinished);
     }
     let mut verdict = Verdict::default();
-    let health = stage.testbed.await_health(HEALTH_S).await;
-    stage.tell(&format!(
+    let health = injector.testbed.await_health(HEALTH_S).await;
+    injector.log(&format!(
         "all undone, health: {:?}",
         health.as_ref().map_err(|why| why.to_string().len())
     ));
-    let flows = load.flows(FLOW, 20).await;
+    let flows = load.await_commits(MIN_WRITES, 20).await;
     let mut history = load.stop().await;
     let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
-    let (begun, ended) = (stage.begun, boot_ns());
+    let (started, ended) = (injector.started, boot_ns());
     let samples = watch.stop();
     let resources = match soak {
         Some(soak) => soak.stop().await,
         None => Vec::new(),
     };
-    let (faults, missed, said, disturbances) = (stage.healed, stage.missed, stage.said, stage.disturbances);
+    let (faults, missed, undo_messages, disturbances) = (
+        injector.healed,
+        injector.missed,
+        injector.undo_messages,
+        injector.disturbances,
+    );
     let stopped = match workload {
         Some(workload) => Some(workload.stop(disturbances).await),
         None => None,
@@ -232,11 +239,11 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     verdict
         .counts
         .extend(changes.map(|count| ("changes of the major version".to_owned(), count.to_string())));
-    if let Err(portrait) = &health {
-        eprintln!("{portrait}");
+    if let Err(diagnostics) = &health {
+        eprintln!("{diagnostics}");
     }
     verdict.health(health.ok(), flows, HEALTH_S);
-    verdict.gave_up(&testbed.gave_up, &faults, over);
+    verdict.daemon_exits(&testbed.daemon_exits, &faults, over);
     let mut acknowledged: Vec<u64> = history.acknowledged().iter().map(|call| call.end).collect();
     acknowledged.sort_unstable();
     let mut gaps: Vec<(u64, u64)> = acknowledged.windows(2).map(|pair| (pair[0], pair[1])).collect();
@@ -247,8 +254,8 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         "faults of 10 s against which the health status was checked",
         periods,
     );
-    verdict.blame("the health status was wrong", &unreported);
-    verdict.blame("a sound cluster raised a condition", &false_alarms);
+    verdict.add_violations("the health status was wrong", &unreported);
+    verdict.add_violations("a sound cluster raised a condition", &false_alarms);
     // Faults may leave true conditions, such as a gap in the archive.
     let remaining = watch::lasting_conditions(&testbed.cluster, Duration::from_secs(10)).await;
     verdict.count(
@@ -260,7 +267,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         },
     );
     if plan.is_soak {
-        soak::judge(&resources, seconds(ended - begun), &mut verdict);
+        soak::check(&resources, seconds(ended - started), &mut verdict);
         let restored = soak::restore_and_roll_back(testbed, plan.seed).await;
         verdict
             .violations
@@ -269,7 +276,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     Ok(Run {
         seed: plan.seed,
         mode: plan.mode,
-        begun,
+        started,
         ended,
         faults,
         skipped,
@@ -279,7 +286,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         acknowledged,
         gaps,
         verdict,
-        said,
+        undo_messages,
     })
 }
 
@@ -292,7 +299,7 @@ pub async fn check_final_state(
 ) -> Result<Verdict, Error> {
     // Whoever waited for health before has it; whoever did not get it is checked all the same.
     let _ = testbed.await_health(5).await;
-    let end = boot_ns() + TOLD_NS;
+    let end = boot_ns() + RESPONSE_NS;
     let primary = loop {
         match testbed.cluster.primary().await {
             Some(primary) => break primary,
@@ -307,7 +314,7 @@ pub async fn check_final_state(
         .sql(final_state::DIGEST)
         .await?;
     for node in 0..testbed.cluster.data_nodes().len() {
-        let end = boot_ns() + LEVEL_NS;
+        let end = boot_ns() + REPLAY_NS;
         loop {
             let found = testbed.cluster.nodes[node]
                 .postgres
@@ -330,21 +337,21 @@ pub async fn check_final_state(
 }
 
 /// The faults under way.
-struct Stage<'a> {
+struct Injector<'a> {
     testbed: &'a mut Testbed,
     checks_availability: bool,
-    begun: u64,
-    loud: bool,
+    started: u64,
+    verbose: bool,
     active: Vec<(u64, InjectedFault)>,
     healed: Vec<UndoneFault>,
     missed: Vec<String>,
-    said: Vec<(u64, String)>,
+    undo_messages: Vec<(u64, String)>,
     /// When faults were being injected, whether they hit or not, and when they were in effect.
     disturbances: Vec<Disturbance>,
 }
 
-impl Stage<'_> {
-    async fn play(
+impl Injector<'_> {
+    async fn run_schedule(
         &mut self,
         entries: &[Entry],
         length_ms: u64,
@@ -355,10 +362,10 @@ impl Stage<'_> {
         // The schedule waits for a fault that runs alone.
         let mut delay_ms = 0;
         while !ends_early() {
-            let now_ms = (boot_ns() - self.begun) / 1_000_000;
+            let now_ms = (boot_ns() - self.started) / 1_000_000;
             self.testbed.supervise();
-            for said in inject_membership::let_in(self.testbed).await {
-                self.tell(&said);
+            for undo_messages in inject_membership::readmit(self.testbed).await {
+                self.log(&undo_messages);
             }
             if let Some(due) = self.active.iter().position(|(until, _)| *until <= now_ms) {
                 let (_, injected) = self.active.remove(due);
@@ -367,11 +374,11 @@ impl Stage<'_> {
             }
             if let Some(entry) = next.next_if(|entry| entry.at_ms + delay_ms <= now_ms.min(length_ms)) {
                 self.rebuild_subscriber(operator).await;
-                let begun_ms = (boot_ns() - self.begun) / 1_000_000;
+                let begun_ms = (boot_ns() - self.started) / 1_000_000;
                 delay_ms += begun_ms - now_ms;
                 if entry.fault.runs_alone() || self.is_checked(entry) {
                     self.inject_alone(entry, operator).await;
-                    let took_ms = (boot_ns() - self.begun) / 1_000_000 - begun_ms;
+                    let took_ms = (boot_ns() - self.started) / 1_000_000 - begun_ms;
                     delay_ms += took_ms.saturating_sub(entry.hold_ms / 2);
                 } else {
                     self.inject(entry).await;
@@ -396,7 +403,7 @@ impl Stage<'_> {
     async fn supervise<T>(&mut self) -> T {
         loop {
             self.testbed.supervise();
-            inject_membership::let_in(self.testbed).await;
+            inject_membership::readmit(self.testbed).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -418,7 +425,7 @@ impl Stage<'_> {
         let is_healthy = self.testbed.await_health(HEALTH_S).await.is_ok();
         if !is_healthy {
             let violation = format!("not healthy {HEALTH_S} s after {after}");
-            self.tell(&violation);
+            self.log(&violation);
             self.testbed.violations.push(violation);
         }
         is_healthy
@@ -455,7 +462,7 @@ impl Stage<'_> {
             self.testbed
                 .violations
                 .extend(rebuilt.err().map(|error| error.to_string()));
-            self.tell("the subscriber had lost its slot, and was rebuilt");
+            self.log("the subscriber had lost its slot, and was rebuilt");
         }
     }
 
@@ -474,12 +481,12 @@ impl Stage<'_> {
         });
         match outcome {
             Ok(injected) => {
-                self.tell(&format!("{name}: {}", injected.witness));
-                let until_ms = (boot_ns() - self.begun) / 1_000_000 + entry.hold_ms;
+                self.log(&format!("{name}: {}", injected.evidence));
+                let until_ms = (boot_ns() - self.started) / 1_000_000 + entry.hold_ms;
                 self.active.push((until_ms, injected));
             }
             Err(why) => {
-                self.tell(&format!("{name} hit nothing: {why}"));
+                self.log(&format!("{name} hit nothing: {why}"));
                 // What it had begun is undone: it has no undo step that would do it later.
                 self.testbed.held = held;
                 self.missed.push(format!("{name}: {why}"));
@@ -489,10 +496,14 @@ impl Stage<'_> {
 
     async fn heal(&mut self, injected: InjectedFault) {
         let until = boot_ns();
-        let said = injected.heal(self.testbed).await;
-        self.tell(&format!("{} undone {}", injected.fault.name(), said.join("; ")));
-        self.said
-            .extend(said.into_iter().map(|what| (injected.since, what)));
+        let undo_messages = injected.heal(self.testbed).await;
+        self.log(&format!(
+            "{} undone {}",
+            injected.fault.name(),
+            undo_messages.join("; ")
+        ));
+        self.undo_messages
+            .extend(undo_messages.into_iter().map(|what| (injected.since, what)));
         if !injected.fault.is_planned() {
             self.disturbances.push(Disturbance {
                 begin: injected.since,
@@ -507,9 +518,9 @@ impl Stage<'_> {
         });
     }
 
-    fn tell(&self, what: &str) {
-        if self.loud {
-            eprintln!("{:7.2} s  {what}", seconds(boot_ns() - self.begun));
+    fn log(&self, what: &str) {
+        if self.verbose {
+            eprintln!("{:7.2} s  {what}", seconds(boot_ns() - self.started));
         }
     }
 }

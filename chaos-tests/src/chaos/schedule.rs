@@ -4,7 +4,7 @@ use crate::chaos::fault::Fault;
 use crate::chaos::rng::Rng;
 
 /// Calm before the first fault, milliseconds.
-const CALM_MS: u64 = 4_000;
+const WARM_UP_MS: u64 = 4_000;
 
 /// One fault to come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,20 +20,20 @@ pub struct Entry {
 }
 
 /// Faults for so many milliseconds. Each kind comes once before one comes a second time.
-pub fn draw(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
+pub fn generate(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
     let mut rng = Rng::new(seed);
     let mut entries = Vec::new();
-    let mut at_ms = CALM_MS;
-    let mut deck: Vec<Fault> = Vec::new();
+    let mut at_ms = WARM_UP_MS;
+    let mut remaining: Vec<Fault> = Vec::new();
     while at_ms < length_ms && !kinds.is_empty() {
-        if deck.is_empty() {
-            deck = kinds.to_vec();
-            for i in (1..deck.len()).rev() {
+        if remaining.is_empty() {
+            remaining = kinds.to_vec();
+            for i in (1..remaining.len()).rev() {
                 let other = rng.below(u64::try_from(i + 1).unwrap());
-                deck.swap(i, usize::try_from(other).unwrap());
+                remaining.swap(i, usize::try_from(other).unwrap());
             }
         }
-        let Some(fault) = deck.pop() else { break };
+        let Some(fault) = remaining.pop() else { break };
         // Short ones end before a lease does, long ones after it.
         let hold_ms = if rng.one_in(4) {
             rng.between(100, 1_500)
@@ -62,24 +62,24 @@ mod tests {
 
     #[test]
     fn schedule_is_deterministic_and_uses_every_fault_before_repeating_one() {
-        let first = draw(7, 900_000, Fault::ALL);
-        assert_eq!(first, draw(7, 900_000, Fault::ALL));
-        assert_ne!(first, draw(8, 900_000, Fault::ALL));
-        let mut deck: Vec<Fault> = first
+        let first = generate(7, 900_000, Fault::ALL);
+        assert_eq!(first, generate(7, 900_000, Fault::ALL));
+        assert_ne!(first, generate(8, 900_000, Fault::ALL));
+        let mut remaining: Vec<Fault> = first
             .iter()
             .take(Fault::ALL.len())
             .map(|entry| entry.fault)
             .collect();
-        deck.sort_unstable();
-        assert_eq!(deck, Fault::ALL);
-        assert!(draw(7, 900_000, &[]).is_empty());
+        remaining.sort_unstable();
+        assert_eq!(remaining, Fault::ALL);
+        assert!(generate(7, 900_000, &[]).is_empty());
     }
 
     #[test]
     fn every_fault_is_found_by_its_name() {
         for fault in Fault::ALL {
-            assert_eq!(Fault::named(fault.name()), Some(*fault));
+            assert_eq!(Fault::from_name(fault.name()), Some(*fault));
         }
-        assert_eq!(Fault::named("no-such"), None);
+        assert_eq!(Fault::from_name("no-such"), None);
     }
 }

@@ -43,7 +43,7 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
             if !seen.insert(value) {
                 wrong.push(format!("list {key} holds {value} twice"));
             }
-            match writer.get(value).map(|i| txns[*i].call.fate) {
+            match writer.get(value).map(|i| txns[*i].call.outcome) {
                 Some(OperationOutcome::Failed) => {
                     wrong.push(format!("list {key} holds {value} of a transaction that failed"))
                 }
@@ -59,11 +59,11 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
             Step::Append(_, value) => Some(value),
             Step::Read(..) => None,
         });
-        let (there, gone): (Vec<i64>, Vec<i64>) = appends.partition(|value| known.contains(value));
+        let (present, gone): (Vec<i64>, Vec<i64>) = appends.partition(|value| known.contains(value));
         if complete && !gone.is_empty() {
             wrong.push(format!(
-                "of a transaction ({:?}) {gone:?} are gone and {there:?} are there",
-                txn.call.fate
+                "of a transaction ({:?}) {gone:?} are gone and {present:?} are there",
+                txn.call.outcome
             ));
         }
         own_order(txn, orders, &mut wrong);
@@ -78,14 +78,14 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
         }
     }
     graph.add_time(txns, &counts);
-    wrong.extend(graph.circles().into_iter().map(|circle| describe(&circle, txns)));
+    wrong.extend(graph.cycles().into_iter().map(|cycle| describe(&cycle, txns)));
     wrong
 }
 
 /// Whether a transaction is part of what happened: it was acknowledged, or its effect is there.
 fn takes_part(txn: &ListTxn, known: &HashSet<i64>) -> bool {
     let is_there = |step: &Step| matches!(step, Step::Append(_, value) if known.contains(value));
-    match txn.call.fate {
+    match txn.call.outcome {
         OperationOutcome::Ok => true,
         OperationOutcome::Unknown => txn.steps.iter().any(is_there),
         OperationOutcome::Failed => false,
@@ -165,8 +165,8 @@ fn tail(list: &[i64]) -> String {
     )
 }
 
-fn describe(circle: &[(usize, Dependency)], txns: &[&ListTxn]) -> String {
-    let steps = circle.iter().map(|(i, why)| {
+fn describe(cycle: &[(usize, Dependency)], txns: &[&ListTxn]) -> String {
+    let steps = cycle.iter().map(|(i, why)| {
         let call = &txns.get(*i).map(|txn| &txn.call);
         let name = call.map_or("a moment".to_owned(), |call| {
             format!(
@@ -176,7 +176,7 @@ fn describe(circle: &[(usize, Dependency)], txns: &[&ListTxn]) -> String {
                 call.begin / 1_000_000,
                 call.end / 1_000_000,
                 call.timeline,
-                call.fate
+                call.outcome
             )
         });
         format!("{name} -{why:?}->")
@@ -207,7 +207,7 @@ impl Graph {
         let mut ends: Vec<(u64, usize)> = txns
             .iter()
             .enumerate()
-            .filter(|(i, txn)| counts[*i] && txn.call.fate == OperationOutcome::Ok)
+            .filter(|(i, txn)| counts[*i] && txn.call.outcome == OperationOutcome::Ok)
             .map(|(i, txn)| (txn.call.end, i))
             .collect();
         ends.sort_unstable();
@@ -228,20 +228,20 @@ impl Graph {
     }
 
     /// One short circle of every knot.
-    fn circles(&self) -> Vec<Vec<(usize, Dependency)>> {
-        let knots = self.knots();
-        knots
+    fn cycles(&self) -> Vec<Vec<(usize, Dependency)>> {
+        let components = self.components();
+        components
             .iter()
-            .filter(|knot| knot.len() > 1)
-            .map(|knot| self.shortest(knot))
+            .filter(|component| component.len() > 1)
+            .map(|component| self.shortest(component))
             .collect()
     }
 
     /// Strongly connected components (Tarjan's algorithm, without recursion: histories are long).
-    fn knots(&self) -> Vec<Vec<usize>> {
+    fn components(&self) -> Vec<Vec<usize>> {
         let count = self.after.len();
         let (mut index, mut low) = (vec![usize::MAX; count], vec![0; count]);
-        let (mut on_stack, mut stack, mut knots) = (vec![false; count], Vec::new(), Vec::new());
+        let (mut on_stack, mut stack, mut components) = (vec![false; count], Vec::new(), Vec::new());
         let mut next = 0;
         for root in 0..count {
             if index[root] != usize::MAX {
@@ -266,22 +266,22 @@ impl Graph {
                 }
                 if low[node] == index[node] {
                     let start = stack.iter().rposition(|other| *other == node).unwrap();
-                    let knot = stack.split_off(start);
-                    knot.iter().for_each(|other| on_stack[*other] = false);
-                    knots.push(knot);
+                    let component = stack.split_off(start);
+                    component.iter().for_each(|other| on_stack[*other] = false);
+                    components.push(component);
                 }
                 if let Some((parent, _)) = work.last() {
                     low[*parent] = low[*parent].min(low[node]);
                 }
             }
         }
-        knots
+        components
     }
 
     /// A shortest circle through the first node of a knot.
-    fn shortest(&self, knot: &[usize]) -> Vec<(usize, Dependency)> {
-        let inside: HashSet<usize> = knot.iter().copied().collect();
-        let start = knot.iter().copied().min().unwrap();
+    fn shortest(&self, component: &[usize]) -> Vec<(usize, Dependency)> {
+        let inside: HashSet<usize> = component.iter().copied().collect();
+        let start = component.iter().copied().min().unwrap();
         let mut from: HashMap<usize, (usize, Dependency)> = HashMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(node) = queue.pop_front() {
@@ -304,15 +304,15 @@ impl Graph {
 }
 
 fn walk_back(start: usize, from: &HashMap<usize, (usize, Dependency)>) -> Vec<(usize, Dependency)> {
-    let mut circle = Vec::new();
+    let mut cycle = Vec::new();
     let mut node = start;
     loop {
         let (before, why) = from[&node];
-        circle.push((before, why));
+        cycle.push((before, why));
         node = before;
         if node == start {
-            circle.reverse();
-            return circle;
+            cycle.reverse();
+            return cycle;
         }
     }
 }

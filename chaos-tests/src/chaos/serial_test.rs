@@ -4,13 +4,13 @@ use super::*;
 use crate::chaos::history::Call;
 use crate::chaos::rng::Rng;
 
-fn txn(begin: u64, end: u64, fate: OperationOutcome, steps: Vec<Step>) -> ListTxn {
+fn txn(begin: u64, end: u64, outcome: OperationOutcome, steps: Vec<Step>) -> ListTxn {
     let call = Call {
         client: 0,
         node: 0,
         begin,
         end,
-        fate,
+        outcome,
         timeline: 1,
         lsn: 0,
     };
@@ -133,7 +133,7 @@ fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Ord
         let must_wait = |j: usize| {
             j != i
                 && !used[j]
-                && part[j].call.fate == OperationOutcome::Ok
+                && part[j].call.outcome == OperationOutcome::Ok
                 && part[j].call.end < part[i].call.begin
         };
         if used[i] || (0..part.len()).any(must_wait) {
@@ -179,16 +179,16 @@ fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
                 steps.push(read(key, &seen));
             }
         }
-        let fate = if rng.one_in(5) {
+        let outcome = if rng.one_in(5) {
             OperationOutcome::Unknown
         } else {
             OperationOutcome::Ok
         };
-        if fate == OperationOutcome::Ok || rng.one_in(2) {
+        if outcome == OperationOutcome::Ok || rng.one_in(2) {
             lists = after;
         }
         let begin = (10 * i).saturating_sub(rng.below(25));
-        txns.push(txn(begin, 10 * i + 5 + rng.below(25), fate, steps));
+        txns.push(txn(begin, 10 * i + 5 + rng.below(25), outcome, steps));
     }
     if rng.one_in(4) {
         let list = lists.get_mut(&1).unwrap();

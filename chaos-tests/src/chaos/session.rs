@@ -40,7 +40,7 @@ pub struct Session {
     /// Where it leads.
     pub node: usize,
     task: JoinHandle<()>,
-    unwaited: Arc<AtomicU64>,
+    unreplicated: Arc<AtomicU64>,
 }
 
 /// How an operation failed.
@@ -48,7 +48,7 @@ pub enum Failure {
     /// The server said why.
     Server(Error),
     /// No answer in time.
-    Silence,
+    Timeout,
 }
 
 impl Failure {
@@ -77,8 +77,8 @@ fn is_certain(code: &SqlState) -> bool {
 
 impl Session {
     /// Connects, or says nothing.
-    pub async fn open(aim: Destination, apis: &[RestApi]) -> Option<Self> {
-        match aim {
+    pub async fn open(destination: Destination, apis: &[RestApi]) -> Option<Self> {
+        match destination {
             Destination::Node(node) => Self::connect(node).await,
             Destination::Primary => {
                 for (node, api) in apis.iter().enumerate() {
@@ -97,8 +97,8 @@ impl Session {
             .await
             .ok()?
             .ok()?;
-        let unwaited = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&unwaited);
+        let unreplicated = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&unreplicated);
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
                 if let AsyncMessage::Notice(notice) = message
@@ -113,13 +113,13 @@ impl Session {
             client,
             node,
             task,
-            unwaited,
+            unreplicated,
         })
     }
 
     /// How often the server has said that it did not wait for a standby.
-    pub fn unwaited(&self) -> u64 {
-        self.unwaited.load(Ordering::SeqCst)
+    pub fn unreplicated(&self) -> u64 {
+        self.unreplicated.load(Ordering::SeqCst)
     }
 
     /// A prepared statement.
@@ -148,7 +148,7 @@ impl Session {
             node: self.node,
             begin: boot_ns(),
             end: u64::MAX,
-            fate: OperationOutcome::Failed,
+            outcome: OperationOutcome::Failed,
             timeline: 0,
             lsn: 0,
         }
@@ -165,7 +165,7 @@ async fn within<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Fa
     match tokio::time::timeout(STATEMENT_DEADLINE, work).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(Failure::Server(error)),
-        Err(_) => Err(Failure::Silence),
+        Err(_) => Err(Failure::Timeout),
     }
 }
 

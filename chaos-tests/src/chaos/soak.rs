@@ -37,7 +37,7 @@ const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 const CHANGE_PERIOD_NS: u64 = 30_000_000_000;
 /// From this length on, in seconds, a run must pass three Raft snapshots.
 const LONG_RUN_S: f64 = 3_600.0;
-const PATIENCE: Duration = Duration::from_secs(600);
+const WAIT_LIMIT: Duration = Duration::from_secs(600);
 
 /// What is measured on each node, and the limit above which it counts as a leak.
 const MEASURES: [(&str, f64); 4] = [
@@ -53,7 +53,7 @@ pub fn schedule(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
     let sparing: Vec<Fault> = kinds.iter().copied().filter(is_sparing).collect();
     let third = length_ms / 3;
     let phase = |(number, (kinds, stretch)): (u64, (&[Fault], u64))| {
-        let entries = schedule::draw(seed + number, third / stretch, kinds).into_iter();
+        let entries = schedule::generate(seed + number, third / stretch, kinds).into_iter();
         entries.map(move |entry| Entry {
             at_ms: number * third + entry.at_ms * stretch,
             ..entry
@@ -167,7 +167,7 @@ impl Soak {
 }
 
 /// Adds the peaks of the resources and the number of Raft snapshots to the verdict.
-pub fn judge(samples: &[Sample], length_s: f64, verdict: &mut Verdict) {
+pub fn check(samples: &[Sample], length_s: f64, verdict: &mut Verdict) {
     for (index, (name, limit)) in MEASURES.into_iter().enumerate() {
         let peak = samples
             .iter()
@@ -220,7 +220,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         .await
         .map_err(|why| eprintln!("{why}"))
         .ok();
-    poll("the copy", PATIENCE, async || {
+    poll("the copy", WAIT_LIMIT, async || {
         Ok(terminals[0]
             .run("restore status")
             .await?
@@ -242,7 +242,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         );
         let kill = async {
             tokio::time::sleep(delay).await;
-            testbed.cluster.nodes[victim].kill_whole();
+            testbed.cluster.nodes[victim].kill_all();
             testbed.supervise();
         };
         let (outcome, ()) = tokio::join!(terminals[(victim + 1) % 3].run(command), kill);
@@ -253,7 +253,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         );
         // A command that has reported success is not repeated.
         let mut is_done = outcome.is_ok();
-        poll(&format!("the rows after {command}"), PATIENCE, async || {
+        poll(&format!("the rows after {command}"), WAIT_LIMIT, async || {
             testbed.await_health(60).await?;
             for member in &members {
                 if digest(member).await? != expected {
@@ -268,7 +268,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
     Ok(())
 }
 
-/// Identifies the rows of the table `judge` in every database.
+/// Identifies the rows of the table `check` in every database.
 async fn digest(server: &Server) -> Result<Vec<String>, Error> {
     let mut all = Vec::new();
     for database in DATABASES.into_iter().chain(["postgres"]) {
@@ -279,11 +279,11 @@ async fn digest(server: &Server) -> Result<Vec<String>, Error> {
 }
 
 /// An SVG chart of the write pauses and the resources. `acknowledged` has the times of all commits, in order.
-pub fn chart(samples: &[Sample], acknowledged: &[u64], (begun, ended): (u64, u64)) -> String {
+pub fn chart(samples: &[Sample], acknowledged: &[u64], (started, ended): (u64, u64)) -> String {
     const COLORS: [&str; 3] = ["#0072b2", "#d55e00", "#009e73"];
     let (left, width, height, step) = (50.0, 830.0, 90.0, 130.0);
-    let minutes = seconds(ended - begun) / 60.0;
-    let x = |at: u64| left + seconds(at.saturating_sub(begun)) / 60.0 / minutes * width;
+    let minutes = seconds(ended - started) / 60.0;
+    let x = |at: u64| left + seconds(at.saturating_sub(started)) / 60.0 / minutes * width;
     let pauses = acknowledged
         .windows(2)
         .map(|pair| (pair[0], seconds(pair[1] - pair[0])));

@@ -1,7 +1,7 @@
 //! A cluster in a network of its own, each node on a disk and in a control group of its own.
 
 use crate::chaos::Error;
-use crate::chaos::cable::{Cable, Delay};
+use crate::chaos::delayed_link::{Delay, DelayedLink};
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::freezer::Freezer;
 use crate::chaos::inject_membership::{self, RemovedMember};
@@ -11,7 +11,7 @@ use crate::chaos::preload::Preload;
 use crate::chaos::production::archive::Archive;
 use crate::chaos::production::standby_site::StandbySite;
 use crate::chaos::production::{AS_SERVICE, Production};
-use crate::cluster::{FORM_S, TestCluster};
+use crate::cluster::{STARTUP_S, TestCluster};
 use crate::node::{NodeHost, matriarch_binary};
 use crate::node_file::Options;
 use matriarch_base::clock::boot_ns;
@@ -28,7 +28,7 @@ use std::time::Duration;
 pub const NODES: usize = 3;
 
 /// A cluster grows from empty directories within this time.
-const GROWN_NS: u64 = FORM_S * 1_000_000_000;
+const STARTUP_NS: u64 = STARTUP_S * 1_000_000_000;
 
 /// What a fault may need of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +76,7 @@ pub struct Testbed {
     /// Nodes whose processes a fault holds down.
     pub held: Vec<bool>,
     /// Daemons that ended by themselves: when, which, how.
-    pub gave_up: Vec<(u64, usize, String)>,
+    pub daemon_exits: Vec<(u64, usize, String)>,
     /// Broken promises that were observed during a fault.
     pub violations: Vec<String>,
     /// The factor by which a reaction may exceed its bound. Tests allow for a busy machine; `make chaos` sets 1.
@@ -86,14 +86,14 @@ pub struct Testbed {
     /// Numbers the cuts.
     pub cuts: u32,
     /// The nodes' cables, while they are slow.
-    pub cables: Vec<Cable>,
+    pub delayed_links: Vec<DelayedLink>,
     preload: Vec<Option<Arc<Preload>>>,
     disks: Vec<Option<Weak<Disk>>>,
     freezers: Vec<Option<Arc<Freezer>>>,
 }
 
 /// Where one daemon is started.
-struct Place {
+struct Host {
     netns: Arc<Netns>,
     freezer: Option<Arc<Freezer>>,
     preload: Option<Arc<Preload>>,
@@ -103,7 +103,7 @@ struct Place {
     _disk: Option<Arc<Disk>>,
 }
 
-impl Place {
+impl Host {
     /// A place with nothing but a network namespace, for the node in `dir`.
     fn new(netns: Arc<Netns>, profile: Profile, prefix: &[&str], dir: &Path) -> Self {
         let copy = (profile != Profile::Bare).then(|| dir.with_file_name("matriarch"));
@@ -122,7 +122,7 @@ impl Place {
     }
 }
 
-impl NodeHost for Place {
+impl NodeHost for Host {
     fn binary(&self) -> PathBuf {
         self.copy.clone().unwrap_or_else(matriarch_binary)
     }
@@ -186,12 +186,12 @@ impl Testbed {
             let distant = (0..count)
                 .filter(|other| sites[*other] != sites[node])
                 .map(network::ip);
-            network.long_cable(
+            network.connect_with_delay(
                 node,
                 Delay::From(distant.collect(), options.round_trip_ms * 500_000),
             )
         };
-        let cables = (0..sites.len()).map(cable).collect::<Result<_, _>>()?;
+        let delayed_links = (0..sites.len()).map(cable).collect::<Result<_, _>>()?;
         network.join_clients()?;
         let mut missing = BTreeMap::new();
         if let Err(why) = network.can_cut() {
@@ -227,8 +227,8 @@ impl Testbed {
         let prefix = options.prefix.clone();
         let standby_site = has_standby_site.then(|| {
             let ips: Vec<_> = (NODES..2 * NODES).map(network::ip).collect();
-            TestCluster::housed("chaos", &ips, options.clone(), |i, dir| {
-                Some(Box::new(Place::new(
+            TestCluster::with_hosts("chaos", &ips, options.clone(), |i, dir| {
+                Some(Box::new(Host::new(
                     network.node(NODES + i),
                     profile,
                     &prefix,
@@ -236,7 +236,7 @@ impl Testbed {
                 )))
             })
         });
-        let mut cluster = TestCluster::housed("chaos", &ips, options, |i, dir| {
+        let mut cluster = TestCluster::with_hosts("chaos", &ips, options, |i, dir| {
             let note = |tool, why: Error| {
                 missing.borrow_mut().insert(tool, why.to_string());
             };
@@ -249,15 +249,15 @@ impl Testbed {
                 .ok()
                 .map(Arc::new);
             let failing = wanted.contains(&Tool::Preload).then(|| build_preload(dir));
-            let failing = failing.and_then(|made| made.map_err(|why| note(Tool::Preload, why)).ok());
+            let failing = failing.and_then(|created| created.map_err(|why| note(Tool::Preload, why)).ok());
             preload.push(failing.clone());
             disks.push(disk.as_ref().map(Arc::downgrade));
             freezers.push(freezer.clone());
-            Some(Box::new(Place {
+            Some(Box::new(Host {
                 freezer,
                 preload: failing,
                 _disk: disk,
-                ..Place::new(network.node(i), profile, &prefix, dir)
+                ..Host::new(network.node(i), profile, &prefix, dir)
             }))
         });
         let production = pgbackrest.map(|pgbackrest| {
@@ -272,10 +272,10 @@ impl Testbed {
             network,
             missing: missing.into_inner(),
             held: vec![false; count],
-            gave_up: Vec::new(),
+            daemon_exits: Vec::new(),
             removed_members: Vec::new(),
             cuts: 0,
-            cables,
+            delayed_links,
             preload,
             disks,
             freezers,
@@ -287,19 +287,19 @@ impl Testbed {
     }
 
     /// Starts every node and waits until all are there; the error is what a daemon said that gave up, or a portrait.
-    pub async fn grow(&mut self) -> Result<(), Error> {
+    pub async fn start(&mut self) -> Result<(), Error> {
         for node in &mut self.cluster.nodes {
             node.start();
         }
-        let begun = boot_ns();
-        while !self.cluster.is_whole().await {
+        let started = boot_ns();
+        while !self.cluster.is_converged().await {
             for node in &mut self.cluster.nodes {
                 if let Some(status) = node.exit() {
                     return Err(format!("{} gave up ({status}): {}", node.name, node.log_tail(2)).into());
                 }
             }
-            if boot_ns() - begun > GROWN_NS {
-                return Err(self.cluster.portrait().await.into());
+            if boot_ns() - started > STARTUP_NS {
+                return Err(self.cluster.diagnostics().await.into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -307,9 +307,9 @@ impl Testbed {
     }
 
     /// The same for a production profile that needs a working archive, but no backup and no subscriber.
-    pub async fn grow_with_stanza(&mut self) -> Result<(), Error> {
-        self.grow().await?;
-        let primary = self.cluster.await_primary(FORM_S, |_| true).await;
+    pub async fn start_with_stanza(&mut self) -> Result<(), Error> {
+        self.start().await?;
+        let primary = self.cluster.await_primary(STARTUP_S, |_| true).await;
         let production = self
             .production
             .as_ref()
@@ -351,7 +351,7 @@ impl Testbed {
             let node = &mut self.cluster.nodes[i];
             if let Some(status) = node.exit() {
                 let why = format!("{status}; its log ends: {}", node.log_tail(3));
-                self.gave_up.push((boot_ns(), i, why));
+                self.daemon_exits.push((boot_ns(), i, why));
             }
             if !self.cluster.nodes[i].has_daemon() && !self.held[i] {
                 self.cluster.nodes[i].start();
@@ -361,15 +361,15 @@ impl Testbed {
 
     /// Waits until there is one primary, everybody streams and votes; how long that took, in seconds.
     pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, Error> {
-        let begun = boot_ns();
+        let started = boot_ns();
         loop {
             self.supervise();
-            inject_membership::let_in(self).await;
-            if self.removed_members.is_empty() && self.cluster.is_whole().await {
-                return Ok(seconds(boot_ns() - begun));
+            inject_membership::readmit(self).await;
+            if self.removed_members.is_empty() && self.cluster.is_converged().await {
+                return Ok(seconds(boot_ns() - started));
             }
-            if boot_ns() - begun > deadline_s * 1_000_000_000 {
-                return Err(self.cluster.portrait().await.into());
+            if boot_ns() - started > deadline_s * 1_000_000_000 {
+                return Err(self.cluster.diagnostics().await.into());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

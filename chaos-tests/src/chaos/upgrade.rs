@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 /// A client's stamp is the timeline plus so many times the major version.
 const TIMELINES: i32 = 1_000_000;
 /// After so long the operator asks another node for the status. Other commands get six times as long.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
 /// How long the operator may take to finish once the faults have ended.
 const COMPLETION: Duration = Duration::from_secs(240);
 /// The parameter that makes clients add the major version to their stamps.
@@ -37,7 +37,7 @@ pub fn options(mut options: Options) -> Options {
 pub struct Upgrader {
     task: JoinHandle<()>,
     /// When a version was asked to take over, and which.
-    asked: mpsc::UnboundedReceiver<(u64, u32)>,
+    requests: mpsc::UnboundedReceiver<(u64, u32)>,
     is_once: bool,
 }
 
@@ -80,8 +80,8 @@ impl Upgrader {
             members: production.members.iter().cloned().zip(dirs).collect(),
         });
         let files: Vec<PathBuf> = cluster.nodes.iter().map(crate::Node::file).collect();
-        let (from, (asks, asked)) = (plain::major(), mpsc::unbounded_channel());
-        let _ = asks.send((0, from));
+        let (from, (sender, requests)) = (plain::major(), mpsc::unbounded_channel());
+        let _ = sender.send((0, from));
         let task = tokio::spawn(async move {
             let (mut is_backed_up, mut last_line) = (false, String::new());
             tokio::time::sleep(delay).await;
@@ -90,7 +90,7 @@ impl Upgrader {
                 if let Some(backup) = backup.as_ref().filter(|_| !is_backed_up) {
                     is_backed_up = backup.take(to).await;
                 }
-                let status = say(file, "status").await;
+                let status = run_command(file, "status").await;
                 let (words, next) = match status {
                     _ if is_backed_up && status.contains("No upgrade") => return,
                     _ if is_backed_up => ("finish --force".to_owned(), to),
@@ -103,8 +103,8 @@ impl Upgrader {
                     }
                     _ => continue,
                 };
-                let _ = asks.send((boot_ns(), next));
-                let answer = say(file, &words).await;
+                let _ = sender.send((boot_ns(), next));
+                let answer = run_command(file, &words).await;
                 for dir in files.iter().filter_map(|file| file.parent()) {
                     remove_forgotten_target(dir, &answer);
                 }
@@ -120,7 +120,7 @@ impl Upgrader {
         });
         Self {
             task,
-            asked,
+            requests,
             is_once: production.is_some(),
         }
     }
@@ -142,7 +142,7 @@ impl Upgrader {
     /// Numbers the timelines so that they grow across changes of the version, as the checker expects. Returns how often the version
     /// that acknowledged commits has changed.
     pub fn renumber(mut self, history: &mut History) -> usize {
-        let mut turns: Vec<(u64, u32)> = std::iter::from_fn(|| self.asked.try_recv().ok()).collect();
+        let mut turns: Vec<(u64, u32)> = std::iter::from_fn(|| self.requests.try_recv().ok()).collect();
         turns.dedup_by_key(|(_, version)| *version);
         let lists = history.lists.iter_mut().map(|txn| &mut txn.call);
         let calls = lists
@@ -182,7 +182,7 @@ fn remove_forgotten_target(dir: &Path, answer: &str) {
     }
 }
 
-async fn say(file: &Path, words: &str) -> String {
+async fn run_command(file: &Path, words: &str) -> String {
     let mut command = Command::new(matriarch_binary());
     command
         .arg("-c")
@@ -190,8 +190,12 @@ async fn say(file: &Path, words: &str) -> String {
         .arg("upgrade")
         .args(words.split(' '))
         .kill_on_drop(true);
-    let patience = if words == "status" { PATIENCE } else { 6 * PATIENCE };
-    match tokio::time::timeout(patience, command.output()).await {
+    let timeout = if words == "status" {
+        WAIT_LIMIT
+    } else {
+        6 * WAIT_LIMIT
+    };
+    match tokio::time::timeout(timeout, command.output()).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
         _ => String::new(),
     }

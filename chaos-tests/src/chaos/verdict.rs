@@ -10,7 +10,7 @@
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, History, ListTxn, OperationOutcome, RegisterOp, Step};
-use crate::chaos::load_bank::MONEY;
+use crate::chaos::load_bank::TOTAL_BALANCE;
 use crate::chaos::serial::{self, Orders};
 use crate::chaos::testbed::seconds;
 use crate::chaos::{losses, registers};
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 /// An acknowledgement that was on its way when its server died may reach a busy client this late.
 const LATE_NS: u64 = 250_000_000;
 /// What a node that wakes up may still say before its guard sees the clock.
-const WAKING_NS: u64 = 1_000_000_000;
+const THAW_NS: u64 = 1_000_000_000;
 /// A client without a majority is refused at the latest so long after the ttl: it sent its write after that.
 const SLACK_NS: u64 = 300_000_000;
 
@@ -37,7 +37,7 @@ pub enum Mode {
 
 impl Mode {
     /// As the node file and the command line write it.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         match name {
             "async" | "off" => Some(Self::Async),
             "on" => Some(Self::On),
@@ -73,13 +73,13 @@ pub struct Verdict {
     /// Broken promises.
     pub violations: Vec<String>,
     /// Known limits that were seen.
-    pub excused: Vec<String>,
+    pub known_limits: Vec<String>,
     /// Numbers for people.
     pub counts: Vec<(String, String)>,
 }
 
 impl Verdict {
-    pub(crate) fn blame(&mut self, promise: &str, found: &[String]) {
+    pub(crate) fn add_violations(&mut self, promise: &str, found: &[String]) {
         let (shown, rest) = found.split_at(found.len().min(3));
         if !shown.is_empty() {
             let more = match rest.len() {
@@ -109,7 +109,7 @@ impl Verdict {
     }
 
     /// A daemon ends by itself only where a fault took its disk, its store or its membership. `over` is when the last one was undone.
-    pub fn gave_up(&mut self, ends: &[(u64, usize, String)], faults: &[UndoneFault], over: u64) {
+    pub fn daemon_exits(&mut self, ends: &[(u64, usize, String)], faults: &[UndoneFault], over: u64) {
         for (at, node, why) in ends {
             let is_excused = faults.iter().any(|healed| {
                 let takes_disk = matches!(
@@ -133,7 +133,7 @@ impl Verdict {
             });
             let text = format!("the daemon of node{} ended by itself: {why}", node + 1);
             if is_excused {
-                self.excused.push(text);
+                self.known_limits.push(text);
             } else {
                 self.violations.push(text);
             }
@@ -159,14 +159,14 @@ pub fn check(
     verdict.count("sums read", history.totals.len());
     verdict.count("lists read on standbys", history.standby_reads.len());
     verdict.count("numbered rows sent", history.rows.len());
-    verdict.count("commits acknowledged with a warning", history.unwaited);
+    verdict.count("commits acknowledged with a warning", history.unreplicated);
     if acknowledged.is_empty() {
         verdict
             .violations
             .push("nothing was acknowledged: nothing was shown".into());
     }
     one_writer(&acknowledged, faults, mode, &mut verdict);
-    silent(&acknowledged, faults, ttl_ms, &mut verdict);
+    without_majority(&acknowledged, faults, ttl_ms, &mut verdict);
     losses::check(history, final_state, mode, ttl_ms, &mut verdict);
     money(history, final_state, &mut verdict);
     lists(
@@ -196,7 +196,7 @@ fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: 
         .filter_map(|op| Some((op.wrote?, &op.call)));
     let in_doubt: HashMap<i64, &Call> = appends
         .chain(sets)
-        .filter(|(_, call)| call.fate == OperationOutcome::Unknown)
+        .filter(|(_, call)| call.outcome == OperationOutcome::Unknown)
         .collect();
     let is_allowed = |read: &Call, value: i64| {
         in_doubt.get(&value).is_some_and(|write| {
@@ -218,11 +218,11 @@ fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: 
     kept.registers.retain(|op| {
         op.wrote.is_some()
             || !is_discarded(op)
-            || !op.saw.is_some_and(|(value, _)| is_allowed(&op.call, value))
+            || !op.observed.is_some_and(|(value, _)| is_allowed(&op.call, value))
     });
     let count = history.lists.len() - kept.lists.len() + history.registers.len() - kept.registers.len();
     if count > 0 {
-        verdict.excused.push(format!(
+        verdict.known_limits.push(format!(
             "{count} reads saw a commit that was never acknowledged and was then discarded"
         ));
     }
@@ -231,11 +231,11 @@ fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: 
 
 /// Never two nodes that acknowledge at once, never two on one timeline.
 fn one_writer(acknowledged: &[Call], faults: &[UndoneFault], mode: Mode, verdict: &mut Verdict) {
-    let wakings: Vec<(usize, u64, u64)> = faults
+    let thaws: Vec<(usize, u64, u64)> = faults
         .iter()
         .filter(|healed| matches!(healed.injected.fault, Fault::FreezeNode | Fault::FreezePrimary))
         .flat_map(|healed| {
-            let span = (healed.until, healed.over + WAKING_NS);
+            let span = (healed.until, healed.over + THAW_NS);
             healed
                 .injected
                 .nodes
@@ -245,24 +245,24 @@ fn one_writer(acknowledged: &[Call], faults: &[UndoneFault], mode: Mode, verdict
         .collect();
     let was_waking = |call: &Call| {
         mode == Mode::Async
-            && wakings
+            && thaws
                 .iter()
                 .any(|(node, since, until)| *node == call.node && call.end >= *since && call.end <= *until)
     };
-    let (excused, guilty): (Vec<_>, Vec<_>) = overlaps(acknowledged)
+    let (tolerated, violating): (Vec<_>, Vec<_>) = overlaps(acknowledged)
         .into_iter()
         .partition(|(call, _)| was_waking(call));
-    if !excused.is_empty() {
-        verdict.excused.push(format!(
+    if !tolerated.is_empty() {
+        verdict.known_limits.push(format!(
             "{} commits were acknowledged by a node in the moment in which it woke from a freeze (no watchdog here)",
-            excused.len()
+            tolerated.len()
         ));
     }
-    let guilty: Vec<String> = guilty
+    let violating: Vec<String> = violating
         .iter()
         .map(|(call, other)| format!("{call:?} beside {other:?}"))
         .collect();
-    verdict.blame("two nodes acknowledged at once", &guilty);
+    verdict.add_violations("two nodes acknowledged at once", &violating);
     let timelines: BTreeSet<i32> = acknowledged.iter().map(|call| call.timeline).collect();
     verdict.count("timelines that took writes", timelines.len());
 }
@@ -294,12 +294,14 @@ pub fn overlaps(acknowledged: &[Call]) -> Vec<(Call, Call)> {
 }
 
 /// Nobody without a majority accepts a write that was sent a ttl after the majority was lost.
-fn silent(acknowledged: &[Call], faults: &[UndoneFault], ttl_ms: u64, verdict: &mut Verdict) {
+fn without_majority(acknowledged: &[Call], faults: &[UndoneFault], ttl_ms: u64, verdict: &mut Verdict) {
     let mut found = Vec::new();
     for healed in faults {
         let deadline = healed.injected.since + ttl_ms * 1_000_000 + SLACK_NS;
         for call in acknowledged {
-            if healed.injected.silent.contains(&call.node) && call.begin > deadline && call.end < healed.until
+            if healed.injected.without_majority.contains(&call.node)
+                && call.begin > deadline
+                && call.end < healed.until
             {
                 let late = seconds(call.begin - healed.injected.since);
                 found.push(format!(
@@ -309,21 +311,21 @@ fn silent(acknowledged: &[Call], faults: &[UndoneFault], ttl_ms: u64, verdict: &
             }
         }
     }
-    verdict.blame("acknowledged without a majority", &found);
+    verdict.add_violations("acknowledged without a majority", &found);
 }
 
 fn money(history: &History, final_state: &FinalState, verdict: &mut Verdict) {
     let wrong: Vec<String> = history
         .totals
         .iter()
-        .filter(|total| total.sum != MONEY)
+        .filter(|total| total.sum != TOTAL_BALANCE)
         .map(|total| format!("{total:?}"))
         .collect();
-    verdict.blame("money was made or lost", &wrong);
-    if final_state.money != MONEY || final_state.crooked != 0 {
+    verdict.add_violations("money was made or lost", &wrong);
+    if final_state.money != TOTAL_BALANCE || final_state.wrong_balances != 0 {
         verdict.violations.push(format!(
             "money was made or lost: {} in the end, {} accounts differ from the ledger",
-            final_state.money, final_state.crooked
+            final_state.money, final_state.wrong_balances
         ));
     }
 }
@@ -364,17 +366,17 @@ fn lists(
         .iter()
         .filter(|op| op.wrote.is_some() || !stale(&op.call))
         .collect();
-    let excused = history.lists.len() - kept.len() + history.registers.len() - registers.len();
-    if excused > 0 {
-        verdict.excused.push(format!(
-            "{excused} reads were answered by a deposed primary whose lease was not over"
+    let tolerated = history.lists.len() - kept.len() + history.registers.len() - registers.len();
+    if tolerated > 0 {
+        verdict.known_limits.push(format!(
+            "{tolerated} reads were answered by a deposed primary whose lease was not over"
         ));
     }
     let mut wrong = Vec::new();
     if mode == Mode::Async {
-        for (timeline, orders) in worlds(history, final_state) {
+        for (timeline, orders) in orders_by_timeline(history, final_state) {
             let known: HashSet<i64> = orders.values().flatten().copied().collect();
-            let world: Vec<&ListTxn> = history
+            let on_timeline: Vec<&ListTxn> = history
                 .lists
                 .iter()
                 .filter(|txn| {
@@ -382,7 +384,7 @@ fn lists(
                     is_of_it || (txn.call.timeline < timeline && is_visible(txn, &known))
                 })
                 .collect();
-            let found = serial::check(&world, &orders, false);
+            let found = serial::check(&on_timeline, &orders, false);
             wrong.extend(
                 found
                     .into_iter()
@@ -392,8 +394,8 @@ fn lists(
     } else {
         wrong = serial::check(&kept, &final_state.lists, true);
     }
-    verdict.blame("not strictly serializable", &wrong);
-    verdict.blame(
+    verdict.add_violations("not strictly serializable", &wrong);
+    verdict.add_violations(
         "a register went back",
         &registers::check(&registers, mode == Mode::Async),
     );
@@ -415,24 +417,24 @@ fn is_visible(txn: &ListTxn, known: &HashSet<i64>) -> bool {
 }
 
 /// The lists as each timeline knew them: the longest reading, and the end's where that goes on from it.
-fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
-    let mut worlds: BTreeMap<i32, Orders> = BTreeMap::new();
+fn orders_by_timeline(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
+    let mut orders_by_timeline: BTreeMap<i32, Orders> = BTreeMap::new();
     for txn in history
         .lists
         .iter()
-        .filter(|txn| txn.call.fate == OperationOutcome::Ok)
+        .filter(|txn| txn.call.outcome == OperationOutcome::Ok)
     {
-        let world = worlds.entry(txn.call.timeline).or_default();
+        let on_timeline = orders_by_timeline.entry(txn.call.timeline).or_default();
         for step in &txn.steps {
             if let Step::Read(key, seen) = step {
-                let longest = world.entry(*key).or_default();
+                let longest = on_timeline.entry(*key).or_default();
                 if seen.len() > longest.len() {
                     longest.clone_from(seen);
                 }
             }
         }
     }
-    let born: HashMap<i64, i32> = history
+    let appended_on: HashMap<i64, i32> = history
         .lists
         .iter()
         .flat_map(|txn| {
@@ -442,34 +444,38 @@ fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> 
             })
         })
         .collect();
-    for (timeline, world) in &mut worlds {
-        for (key, order) in world {
+    for (timeline, on_timeline) in &mut orders_by_timeline {
+        for (key, order) in on_timeline {
             let last = final_state.lists.get(key).map_or(&[][..], Vec::as_slice);
             // What a later timeline appended is of another world.
             let length = last
                 .iter()
-                .position(|value| born.get(value).is_none_or(|born| born > timeline))
+                .position(|value| {
+                    appended_on
+                        .get(value)
+                        .is_none_or(|appended_on| appended_on > timeline)
+                })
                 .unwrap_or(last.len());
             if last[..length].starts_with(order) {
                 *order = last[..length].to_vec();
             }
         }
     }
-    worlds
+    orders_by_timeline
 }
 
 /// How often each numbered row was acknowledged, failed, or is unknown.
-pub fn fates_of_rows(history: &History) -> HashMap<(i32, i64), OperationOutcome> {
+pub fn row_outcomes(history: &History) -> HashMap<(i32, i64), OperationOutcome> {
     history
         .rows
         .iter()
         .map(|row| {
-            let fate = match row.outcome {
+            let outcome = match row.outcome {
                 Outcome::Acked { .. } => OperationOutcome::Ok,
                 Outcome::Refused => OperationOutcome::Failed,
                 Outcome::Unknown => OperationOutcome::Unknown,
             };
-            ((row.writer, row.seq), fate)
+            ((row.writer, row.seq), outcome)
         })
         .collect()
 }

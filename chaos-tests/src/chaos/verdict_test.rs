@@ -3,13 +3,13 @@
 use super::*;
 use crate::chaos::history::{StandbyRead, Total, Transfer};
 
-fn call(node: usize, begin_ms: u64, end_ms: u64, fate: OperationOutcome, timeline: i32, lsn: i64) -> Call {
+fn call(node: usize, begin_ms: u64, end_ms: u64, outcome: OperationOutcome, timeline: i32, lsn: i64) -> Call {
     Call {
         client: 1,
         node,
         begin: begin_ms * 1_000_000,
         end: end_ms * 1_000_000,
-        fate,
+        outcome,
         timeline,
         lsn,
     }
@@ -25,7 +25,7 @@ fn append(call: Call, key: i64, value: i64) -> ListTxn {
 fn final_state(list: &[i64]) -> FinalState {
     FinalState {
         lists: [(1, list.to_vec())].into(),
-        money: MONEY,
+        money: TOTAL_BALANCE,
         ..FinalState::default()
     }
 }
@@ -88,9 +88,9 @@ fn two_writers_are_a_violation_unless_the_old_one_just_thawed_in_async_mode() {
     history
         .lists
         .push(append(call(0, 9_001, 9_002, OperationOutcome::Ok, 1, 300), 1, 13));
-    let world = final_state(&[10, 12]);
+    let state = final_state(&[10, 12]);
     assert!(
-        violations(&history, &world, &[], Mode::Async)
+        violations(&history, &state, &[], Mode::Async)
             .iter()
             .any(|what| what.contains("two nodes"))
     );
@@ -104,12 +104,12 @@ fn two_writers_are_a_violation_unless_the_old_one_just_thawed_in_async_mode() {
         over: 9_001_000_000,
     }];
     assert!(
-        !violations(&history, &world, &frozen, Mode::Async)
+        !violations(&history, &state, &frozen, Mode::Async)
             .iter()
             .any(|what| what.contains("two nodes"))
     );
     assert!(
-        violations(&history, &world, &frozen, Mode::Quorum)
+        violations(&history, &state, &frozen, Mode::Quorum)
             .iter()
             .any(|what| what.contains("two nodes"))
     );
@@ -123,7 +123,7 @@ fn an_acknowledgement_without_a_majority_is_a_violation() {
         .push(append(call(0, 5_000, 5_001, OperationOutcome::Ok, 1, 300), 1, 12));
     let injected = InjectedFault {
         since: 1_000_000_000,
-        silent: vec![0],
+        without_majority: vec![0],
         ..InjectedFault::new(Fault::CutPrimary, vec![0], String::new(), Vec::new())
     };
     let cut = [UndoneFault {
@@ -141,23 +141,23 @@ fn a_wrong_total_balance_and_a_duplicate_transfer_are_violations() {
     let mut history = two_writes();
     history.totals.push(Total {
         call: call(1, 0, 1, OperationOutcome::Ok, 0, 0),
-        sum: MONEY + 1,
+        sum: TOTAL_BALANCE + 1,
         on_standby: true,
     });
     history.transfers.push(Transfer {
         call: call(0, 0, 1, OperationOutcome::Ok, 1, 100),
         id: 5,
     });
-    let mut world = final_state(&[10, 11]);
-    world.ledger.insert(5, 2);
-    let found = violations(&history, &world, &[], Mode::Async);
+    let mut state = final_state(&[10, 11]);
+    state.ledger.insert(5, 2);
+    let found = violations(&history, &state, &[], Mode::Async);
     assert_eq!(found.len(), 2, "{found:?}");
 }
 
 #[test]
 fn losing_a_value_that_was_read_is_a_violation_in_synchronous_modes() {
     let mut history = two_writes();
-    history.lists[1].call.fate = OperationOutcome::Unknown;
+    history.lists[1].call.outcome = OperationOutcome::Unknown;
     history.lists.push(ListTxn {
         call: call(1, 4, 5, OperationOutcome::Ok, 1, 0),
         steps: vec![Step::Read(1, vec![10, 11])],
@@ -173,18 +173,18 @@ fn losing_a_value_that_was_read_is_a_violation_in_synchronous_modes() {
 
 #[test]
 fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_past_the_gate() {
-    let found = |fate, read_ms, direct_clients: &[u32]| {
-        let op = |call, wrote, saw| RegisterOp {
+    let found = |outcome, read_ms, direct_clients: &[u32]| {
+        let op = |call, wrote, observed| RegisterOp {
             call,
             key: 0,
             wrote,
-            saw,
+            observed,
         };
-        let is_acknowledged = fate == OperationOutcome::Ok;
+        let is_acknowledged = outcome == OperationOutcome::Ok;
         let history = History {
             registers: vec![
                 op(
-                    call(0, 0, 1_000, fate, 1, 0),
+                    call(0, 0, 1_000, outcome, 1, 0),
                     Some(7),
                     is_acknowledged.then_some((7, 1)),
                 ),
@@ -245,7 +245,7 @@ fn losing_a_value_read_on_a_standby_is_a_violation_if_it_was_acknowledged() {
     });
     let count = |history: &History| violations(history, &final_state(&[10]), &[], Mode::On).len();
     let blamed = count(&history);
-    history.lists[1].call.fate = OperationOutcome::Unknown;
+    history.lists[1].call.outcome = OperationOutcome::Unknown;
     assert!(blamed > 0);
     assert_eq!(count(&history), 0);
 }
@@ -271,15 +271,15 @@ fn a_truncated_list_may_diverge_only_on_the_next_timeline() {
         .push(read(call(0, 6, 7, OperationOutcome::Ok, 1, 210), &[10, 11]));
     history.lists[4].steps.push(Step::Read(2, Vec::new()));
     history.lists.push(elsewhere);
-    let mut world = final_state(&[10, 12]);
-    world.lists.insert(2, vec![20]);
+    let mut state = final_state(&[10, 12]);
+    state.lists.insert(2, vec![20]);
     assert_eq!(
-        violations(&history, &world, &[], Mode::Async),
+        violations(&history, &state, &[], Mode::Async),
         Vec::<String>::new()
     );
     // The same reading on the later timeline would have seen what is lost.
     history.lists[4].call.timeline = 3;
-    assert!(!violations(&history, &world, &[], Mode::Async).is_empty());
+    assert!(!violations(&history, &state, &[], Mode::Async).is_empty());
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn an_unexpected_daemon_exit_is_a_violation_unless_its_disk_had_failed() {
     };
     let blamed = |at, fault, node| {
         let mut verdict = Verdict::default();
-        verdict.gave_up(&[(at, 1, "it ended".into())], &[healed(fault, node)], 60 * s);
+        verdict.daemon_exits(&[(at, 1, "it ended".into())], &[healed(fault, node)], 60 * s);
         verdict.violations.len()
     };
     assert_eq!(blamed(12 * s, Fault::DiskDead, 1), 0);

@@ -23,7 +23,7 @@ pub enum ClientView {
     /// Something else runs.
     Other,
     /// No answer.
-    Silent,
+    Unreachable,
 }
 
 /// One look at one node.
@@ -34,7 +34,7 @@ pub struct Sample {
     /// Which node.
     pub node: usize,
     /// What was seen.
-    pub look: ClientView,
+    pub view: ClientView,
     /// Whether its `GET /status` was `ok`.
     pub claims_health: bool,
     /// When that response arrived. A frozen node responds long after `at`.
@@ -57,7 +57,7 @@ impl Watch {
             tokio::spawn(async move {
                 loop {
                     let at = boot_ns();
-                    let look = look(&api).await;
+                    let view = view(&api).await;
                     let claims_health = api
                         .conditions()
                         .await
@@ -65,7 +65,7 @@ impl Watch {
                     samples.lock().unwrap().push(Sample {
                         at,
                         node,
-                        look,
+                        view,
                         claims_health,
                         answered_at: boot_ns(),
                     });
@@ -86,27 +86,27 @@ impl Watch {
     }
 }
 
-async fn look(api: &RestApi) -> ClientView {
+async fn view(api: &RestApi) -> ClientView {
     let Some((_, body)) = api.get("/patroni").await else {
-        return ClientView::Silent;
+        return ClientView::Unreachable;
     };
     let Ok(value) = serde_json::from_str::<Value>(&body) else {
         return ClientView::Other;
     };
-    let says = |key: &str| {
+    let field = |key: &str| {
         value
             .get(key)
             .and_then(Value::as_str)
             .unwrap_or_default()
             .to_owned()
     };
-    if matches!(says("role").as_str(), "primary" | "master") {
+    if matches!(field("role").as_str(), "primary" | "master") {
         return match api.get("/primary").await {
             Some((200, _)) => ClientView::Serving,
             _ => ClientView::Closed,
         };
     }
-    if says("replication_state") == "streaming" {
+    if field("replication_state") == "streaming" {
         ClientView::Streaming
     } else {
         ClientView::Other
@@ -127,11 +127,11 @@ pub fn false_health(samples: &[Sample], gaps: &[(u64, u64)]) -> (usize, Vec<Stri
         .collect();
     for node in 0..=samples.iter().map(|sample| sample.node).max().unwrap_or(0) {
         let own: Vec<_> = samples.iter().filter(|sample| sample.node == node).collect();
-        let works = |sample: &&Sample| matches!(sample.look, ClientView::Serving | ClientView::Streaming);
+        let works = |sample: &&Sample| matches!(sample.view, ClientView::Serving | ClientView::Streaming);
         periods.extend(own.split(works).filter_map(|run| {
-            let mut looks: Vec<_> = run.iter().map(|sample| sample.look).collect();
-            looks.dedup();
-            let what = format!("node{} neither served nor streamed: {looks:?}", node + 1);
+            let mut views: Vec<_> = run.iter().map(|sample| sample.view).collect();
+            views.dedup();
+            let what = format!("node{} neither served nor streamed: {views:?}", node + 1);
             Some(((run.first()?.at, run.last()?.at), what))
         }));
     }
@@ -153,9 +153,9 @@ pub fn false_health(samples: &[Sample], gaps: &[(u64, u64)]) -> (usize, Vec<Stri
     (periods.len(), violations.collect())
 }
 
-/// Waits until every node reports a healthy cluster; returns the conditions that remain after `patience`.
-pub async fn lasting_conditions(cluster: &TestCluster, patience: Duration) -> Vec<String> {
-    let end = tokio::time::Instant::now() + patience;
+/// Waits until every node reports a healthy cluster; returns the conditions that remain after `timeout`.
+pub async fn lasting_conditions(cluster: &TestCluster, timeout: Duration) -> Vec<String> {
+    let end = tokio::time::Instant::now() + timeout;
     loop {
         let mut found = std::collections::BTreeSet::new();
         for node in &cluster.nodes {
@@ -179,12 +179,12 @@ mod tests {
 
     #[test]
     fn health_must_not_be_claimed_after_ten_seconds_of_a_fault() {
-        let violations = |healthy_until: u64, look, gaps: &[(u64, u64)]| {
+        let violations = |healthy_until: u64, view, gaps: &[(u64, u64)]| {
             let sample = |second: u64| Sample {
                 answered_at: second * 1_000_000_000,
                 at: second * 1_000_000_000,
                 node: 0,
-                look,
+                view,
                 claims_health: second <= healthy_until,
             };
             false_health(&(0..20).map(sample).collect::<Vec<_>>(), gaps)
@@ -204,7 +204,7 @@ mod tests {
                 at: 11_000_000_000,
                 answered_at: answered_s * 1_000_000_000,
                 node: 0,
-                look: ClientView::Serving,
+                view: ClientView::Serving,
                 claims_health: true,
             };
             false_health(&[sample], &[(0, 15_000_000_000)]).1.len()

@@ -3,7 +3,7 @@
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::rng::Rng;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, certificate, processes};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, certificate, processes};
 use matriarch_core::cluster::{Code, Condition, Severity};
 use nix::sys::signal::Signal;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -115,12 +115,12 @@ async fn start(count: usize) -> (TestCluster, usize) {
             "proxy: {{listen: '{{ip}}', hold_timeout: 60s, handshake_timeout: 60s, proxy_protocol: [{BALANCER}]}}\n"
         ),
         parameters: certificate::PARAMETERS.to_vec(),
-        ..Options::calm()
+        ..Options::long_lease()
     };
     let mut cluster = TestCluster::new(count, options);
-    certificate::give_to(&cluster);
+    certificate::install(&cluster);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     for sql in [ROLES, "CREATE DATABASE app", "CREATE DATABASE staff"] {
         cluster.nodes[primary].postgres.sql(sql).await.unwrap();
     }
@@ -136,7 +136,7 @@ async fn start(count: usize) -> (TestCluster, usize) {
                 .and(login.at(node, RW).await)
                 .is_ok()
         };
-        cluster.until("a login", FORM_S, is_ready).await;
+        cluster.until("a login", STARTUP_S, is_ready).await;
     }
     (cluster, primary)
 }
@@ -160,7 +160,7 @@ async fn load_rules(cluster: &TestCluster, rules: &str) {
                 .unwrap()
                 != before
         };
-        cluster.until("the reload", FORM_S, is_loaded).await;
+        cluster.until("the reload", STARTUP_S, is_loaded).await;
     }
 }
 
@@ -169,13 +169,15 @@ async fn await_condition(cluster: &TestCluster, code: Code, text: &str) -> Condi
         let mut all = cluster.nodes[0].rest.conditions().await?.into_iter();
         all.find(|found| found.code == code && found.message.contains(text))
     };
-    cluster.find(text, FORM_S, find).await
+    cluster.find(text, STARTUP_S, find).await
 }
 
 async fn restart_proxy(cluster: &TestCluster, node: &Node) {
     node.kill_proxy();
     cluster
-        .until("a new proxy", FORM_S, async || APP.socket(node, RO).await.is_ok())
+        .until("a new proxy", STARTUP_S, async || {
+            APP.socket(node, RO).await.is_ok()
+        })
         .await;
 }
 
@@ -320,7 +322,7 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
             "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND query_start > '{since}' AND state = 'idle'"
         );
         cluster
-            .until("all proxies have the rules", FORM_S, async || {
+            .until("all proxies have the rules", STARTUP_S, async || {
                 node.postgres.sql(&sql).await.unwrap() == "t"
             })
             .await;
@@ -375,12 +377,12 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
     load_rules(&cluster, RULES).await;
     proxy.postgres.kill_postmaster();
     holds(&cluster, "without the local server").await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster.nodes[near].kill_daemon();
     holds(&cluster, "without the daemon").await;
     cluster.nodes[near].start();
-    cluster.await_whole(RETURN_S).await;
-    cluster.nodes[primary].kill_whole();
+    cluster.await_converged(RETURN_S).await;
+    cluster.nodes[primary].kill_all();
     holds(&cluster, "without a primary").await;
     cluster
         .await_primary(FAILOVER_S, |node| [near, far].contains(&node))
@@ -412,7 +414,7 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
         cluster.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'proxy' AND backend_start < now() - interval '1 s'").await == "2"
     };
     cluster
-        .until("both proxies use their own role", FORM_S, has_changed_role)
+        .until("both proxies use their own role", STARTUP_S, has_changed_role)
         .await;
     ANN.at(standby, RW).await.unwrap();
     // The standby appears to be streaming and up to date.
@@ -582,6 +584,6 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
         Severity::Critical
     );
     let is_closed = async || APP.socket(&cluster.nodes[0], RW).await.is_err();
-    cluster.until("the proxy has stopped", FORM_S, is_closed).await;
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.until("the proxy has stopped", STARTUP_S, is_closed).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
 }

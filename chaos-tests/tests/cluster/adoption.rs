@@ -1,7 +1,7 @@
 //! A database that was there before: its primary founds the cluster and its standbys follow, without a copy or a restart.
 
 use crate::FAILOVER_S;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -24,7 +24,7 @@ fn lives_at(node: &Node) {
 }
 
 /// A plain production database, made by hand.
-async fn production(node: &Node) {
+async fn unmanaged_primary(node: &Node) {
     plain::initdb(&node.data_dir());
     lives_at(node);
     append(
@@ -48,7 +48,7 @@ async fn production(node: &Node) {
 }
 
 /// Its streaming standby, made by hand.
-fn standby_by_hand(node: &Node, of: &Node) {
+fn unmanaged_standby(node: &Node, of: &Node) {
     plain::run(
         "pg_basebackup",
         &[
@@ -70,14 +70,14 @@ fn standby_by_hand(node: &Node, of: &Node) {
     plain::start(&node.data_dir(), "");
 }
 
-/// Waits until `asked` says that it waits for `missing`, and how a person goes on without that one.
-async fn await_word_of(cluster: &TestCluster, asked: usize, missing: usize) {
+/// Waits until `observer` says that it waits for `missing`, and how a person goes on without that one.
+async fn await_bootstrap_blocked_by(cluster: &TestCluster, observer: usize, missing: usize) {
     let (ip, port) = cluster.nodes[missing].peer_addr();
     let words = format!("bootstrap --without {ip}:{port}`");
     cluster
-        .until("the nodes say whom they wait for", FORM_S, async || {
-            let standing = cluster.nodes[asked].rest.explain("/standing/reason").await;
-            standing.is_some_and(|text| text.contains(&words))
+        .until("the nodes say whom they wait for", STARTUP_S, async || {
+            let reason = cluster.nodes[observer].rest.explain("/standing/reason").await;
+            reason.is_some_and(|text| text.contains(&words))
         })
         .await;
 }
@@ -88,7 +88,7 @@ fn inode(node: &Node) -> u64 {
         .ino()
 }
 
-async fn demand_rows(cluster: &TestCluster, node: usize) {
+async fn assert_rows(cluster: &TestCluster, node: usize) {
     let rows = cluster.nodes[node]
         .postgres
         .sql("SELECT count(*) FROM ledger")
@@ -99,9 +99,9 @@ async fn demand_rows(cluster: &TestCluster, node: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
-    let mut cluster = TestCluster::new(3, Options::calm());
-    production(&cluster.nodes[1]).await;
-    standby_by_hand(&cluster.nodes[0], &cluster.nodes[1]);
+    let mut cluster = TestCluster::new(3, Options::long_lease());
+    unmanaged_primary(&cluster.nodes[1]).await;
+    unmanaged_standby(&cluster.nodes[0], &cluster.nodes[1]);
     let before: Vec<_> = [0, 1]
         .map(|i| {
             (
@@ -113,14 +113,14 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
     // The standby's node alone founds nothing, with an empty one neither, while the primary runs on without a daemon.
     cluster.nodes[0].start();
     cluster.nodes[2].start();
-    await_word_of(&cluster, 0, 1).await;
+    await_bootstrap_blocked_by(&cluster, 0, 1).await;
     assert!(
         cluster.nodes[2].postgres.postmaster_pid().is_none(),
         "an empty node made a database beside data"
     );
     cluster.nodes[1].start();
     assert_eq!(
-        cluster.await_whole(FORM_S).await,
+        cluster.await_converged(STARTUP_S).await,
         1,
         "the primary founds the cluster"
     );
@@ -138,26 +138,26 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
             cluster.nodes[i].name
         );
     }
-    demand_rows(&cluster, 2).await;
-    let config: serde_json::Value = serde_json::from_str(&cluster.latest(0, "/config").await).unwrap();
+    assert_rows(&cluster, 2).await;
+    let config: serde_json::Value = serde_json::from_str(&cluster.get_latest(0, "/config").await).unwrap();
     assert_eq!(config["postgresql"]["parameters"]["max_replication_slots"], "23");
-    let whole = |node: &Node| node.data_dir().join("postgresql.base.conf").exists();
+    let is_complete = |node: &Node| node.data_dir().join("postgresql.base.conf").exists();
     cluster
         .until("both configurations are ours", 20, async || {
-            whole(&cluster.nodes[0]) && whole(&cluster.nodes[1])
+            is_complete(&cluster.nodes[0]) && is_complete(&cluster.nodes[1])
         })
         .await;
 
-    cluster.nodes[1].kill_whole();
+    cluster.nodes[1].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != 1).await;
-    demand_rows(&cluster, new).await;
+    assert_rows(&cluster, new).await;
     cluster.nodes[new]
         .postgres
         .sql("INSERT INTO ledger VALUES (0)")
         .await
         .unwrap();
     cluster.nodes[1].start();
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     assert_eq!(
         inode(&cluster.nodes[0]),
         before[0].1,
@@ -167,7 +167,7 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
         cluster.nodes[1].postgres.sql("SHOW work_mem").await.unwrap(),
         "7MB"
     );
-    cluster.await_streaming(1, FORM_S).await;
+    cluster.await_streaming(1, STARTUP_S).await;
     assert_eq!(
         cluster.nodes[1]
             .postgres
@@ -199,8 +199,8 @@ fn slow_programs(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_answers_slowly_wins_over_an_empty_directory() {
-    let mut cluster = TestCluster::new(3, Options::calm());
-    production(&cluster.nodes[1]).await;
+    let mut cluster = TestCluster::new(3, Options::long_lease());
+    unmanaged_primary(&cluster.nodes[1]).await;
     // Its commits wait for a standby that is away.
     for statement in [
         "ALTER SYSTEM SET synchronous_standby_names = 'absent'",
@@ -218,28 +218,28 @@ async fn a_primary_that_answers_slowly_wins_over_an_empty_directory() {
     let pid = cluster.nodes[1].postgres.postmaster_pid();
     cluster.nodes[0].start();
     cluster.nodes[1].start();
-    assert_eq!(cluster.await_primary(FORM_S, |_| true).await, 1);
+    assert_eq!(cluster.await_primary(STARTUP_S, |_| true).await, 1);
     assert_eq!(
         cluster.nodes[1].postgres.postmaster_pid(),
         pid,
         "it was restarted"
     );
     cluster
-        .until("the empty node has a copy", FORM_S, async || {
+        .until("the empty node has a copy", STARTUP_S, async || {
             cluster.nodes[0].rest.is_streaming().await
         })
         .await;
-    demand_rows(&cluster, 0).await;
+    assert_rows(&cluster, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_empty_nodes_wait_for_the_third_that_has_the_data() {
     let mut cluster = TestCluster::new(3, Options::default());
-    production(&cluster.nodes[2]).await;
+    unmanaged_primary(&cluster.nodes[2]).await;
     plain::stop(&cluster.nodes[2].data_dir());
     cluster.nodes[0].start();
     cluster.nodes[1].start();
-    await_word_of(&cluster, 0, 2).await;
+    await_bootstrap_blocked_by(&cluster, 0, 2).await;
     for node in &cluster.nodes[..2] {
         assert!(
             !node.data_dir().join("PG_VERSION").exists(),
@@ -247,8 +247,8 @@ async fn two_empty_nodes_wait_for_the_third_that_has_the_data() {
         );
     }
     cluster.nodes[2].start();
-    assert_eq!(cluster.await_whole(FORM_S).await, 2);
-    demand_rows(&cluster, 0).await;
+    assert_eq!(cluster.await_converged(STARTUP_S).await, 2);
+    assert_rows(&cluster, 0).await;
 }
 
 /// Nothing is acknowledged without it here, and only it can take over.
@@ -259,26 +259,26 @@ async fn an_adopted_standby_is_synchronous_even_after_losing_its_raft_directory(
         ..Options::synchronous("quorum").with("synchronous_mode_strict: true")
     };
     let mut cluster = TestCluster::new(3, options);
-    production(&cluster.nodes[1]).await;
-    standby_by_hand(&cluster.nodes[0], &cluster.nodes[1]);
+    unmanaged_primary(&cluster.nodes[1]).await;
+    unmanaged_standby(&cluster.nodes[0], &cluster.nodes[1]);
     let files = inode(&cluster.nodes[0]);
     cluster.nodes.iter_mut().for_each(Node::start);
-    assert_eq!(cluster.await_primary(FORM_S, |_| true).await, 1);
+    assert_eq!(cluster.await_primary(STARTUP_S, |_| true).await, 1);
     for row in 0..2 {
         if row == 1 {
-            cluster.nodes[0].kill_whole();
+            cluster.nodes[0].kill_all();
             cluster.nodes[0].wipe_raft();
             cluster.nodes[0].start();
         }
         cluster
-            .until("a standby that counts", FORM_S, async || {
+            .until("a standby that counts", STARTUP_S, async || {
                 matches!(cluster.nodes[0].rest.get("/quorum").await, Some((200, _)))
             })
             .await;
         let insert = format!("INSERT INTO ledger VALUES (-{row})");
         cluster.nodes[1].postgres.sql(&insert).await.unwrap();
     }
-    cluster.nodes[1].kill_whole();
+    cluster.nodes[1].kill_all();
     // It lets nobody in before another one has what it has.
     let name = cluster.nodes[0].name.clone();
     cluster
@@ -296,7 +296,7 @@ async fn an_adopted_standby_is_synchronous_even_after_losing_its_raft_directory(
 }
 
 /// What Patroni leaves behind in a directory when it is stopped.
-fn as_patroni_leaves_it(node: &Node) {
+fn write_patroni_files(node: &Node) {
     let dir = node.data_dir();
     plain::stop(&dir);
     std::fs::rename(dir.join("postgresql.conf"), dir.join("postgresql.base.conf")).unwrap();
@@ -310,16 +310,16 @@ fn as_patroni_leaves_it(node: &Node) {
     )
     .unwrap();
     for name in ["postgresql.conf", "postgresql.base.conf", "patroni.dynamic.json"] {
-        matriarch_chaos::cluster::give_to_postgres(&dir.join(name));
+        matriarch_chaos::cluster::chown_to_postgres(&dir.join(name));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patroni_data_directories_are_adopted_with_their_dynamic_configuration() {
     let mut cluster = TestCluster::new(3, Options::default());
-    production(&cluster.nodes[2]).await;
-    standby_by_hand(&cluster.nodes[0], &cluster.nodes[2]);
-    standby_by_hand(&cluster.nodes[1], &cluster.nodes[2]);
+    unmanaged_primary(&cluster.nodes[2]).await;
+    unmanaged_standby(&cluster.nodes[0], &cluster.nodes[2]);
+    unmanaged_standby(&cluster.nodes[1], &cluster.nodes[2]);
     cluster
         .until("the standbys have all", 20, async || {
             let mut all = true;
@@ -334,20 +334,24 @@ async fn patroni_data_directories_are_adopted_with_their_dynamic_configuration()
         })
         .await;
     for node in [2, 0, 1] {
-        as_patroni_leaves_it(&cluster.nodes[node]);
+        write_patroni_files(&cluster.nodes[node]);
     }
     let before: Vec<_> = cluster.nodes.iter().map(inode).collect();
     cluster.nodes.iter_mut().for_each(Node::start);
-    assert_eq!(cluster.await_whole(FORM_S).await, 2, "the former primary goes on");
+    assert_eq!(
+        cluster.await_converged(STARTUP_S).await,
+        2,
+        "the former primary goes on"
+    );
     let after: Vec<_> = cluster.nodes.iter().map(inode).collect();
     assert_eq!(before, after, "data was copied");
-    let config: serde_json::Value = serde_json::from_str(&cluster.latest(0, "/config").await).unwrap();
+    let config: serde_json::Value = serde_json::from_str(&cluster.get_latest(0, "/config").await).unwrap();
     assert_eq!(config["maximum_lag_on_failover"], 4711);
     // What the node file says in words that Patroni does not know holds.
     assert_eq!(config["ttl"], 2);
     let (status, text) = cluster.nodes[0]
         .rest
-        .order("PATCH", "/config", r#"{"loop_wait": 11}"#)
+        .request("PATCH", "/config", r#"{"loop_wait": 11}"#)
         .await;
     assert_eq!(status, 200, "{text}");
     assert_eq!(config["failsafe_mode"], true);
@@ -364,7 +368,7 @@ async fn patroni_data_directories_are_adopted_with_their_dynamic_configuration()
         )
         .await;
     for node in 0..3 {
-        demand_rows(&cluster, node).await;
+        assert_rows(&cluster, node).await;
         assert_eq!(
             cluster.nodes[node]
                 .postgres
@@ -403,11 +407,11 @@ async fn a_server_on_another_port_is_refused_and_left_running() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_configuration_outside_the_data_directory_stays_there() {
     let mut cluster = TestCluster::new(3, Options::default());
-    production(&cluster.nodes[0]).await;
+    unmanaged_primary(&cluster.nodes[0]).await;
     let (data, etc) = (cluster.nodes[0].data_dir(), cluster.nodes[0].dir.join("etc"));
     plain::stop(&data);
     std::fs::create_dir(&etc).unwrap();
-    matriarch_chaos::cluster::give_to_postgres(&etc);
+    matriarch_chaos::cluster::chown_to_postgres(&etc);
     for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
         std::fs::rename(data.join(name), etc.join(name)).unwrap();
     }
@@ -443,7 +447,7 @@ async fn a_configuration_outside_the_data_directory_stays_there() {
     cluster.nodes[0].reap();
     let pid = cluster.nodes[0].postgres.postmaster_pid();
     cluster.nodes.iter_mut().for_each(Node::start);
-    assert_eq!(cluster.await_whole(FORM_S).await, 0);
+    assert_eq!(cluster.await_converged(STARTUP_S).await, 0);
     assert_eq!(cluster.nodes[0].postgres.postmaster_pid(), pid);
     cluster
         .until("the configuration is ours", 20, async || {
@@ -451,7 +455,7 @@ async fn a_configuration_outside_the_data_directory_stays_there() {
         })
         .await;
     // The copies got the files they lacked, and any node can be primary.
-    cluster.nodes[0].kill_whole();
+    cluster.nodes[0].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != 0).await;
     assert_eq!(
         cluster.nodes[new].postgres.sql("SHOW work_mem").await.unwrap(),
@@ -467,5 +471,5 @@ async fn a_configuration_outside_the_data_directory_stays_there() {
             .to_string()
     );
     cluster.nodes[0].start();
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
 }

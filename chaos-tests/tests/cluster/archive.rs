@@ -1,8 +1,8 @@
 //! The WAL archive across role changes. The oracle is a restore from the first backup by PostgreSQL alone.
 
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
 use std::path::PathBuf;
 
 /// An archive in a directory. Its `archive_command` refuses existing files, as the PostgreSQL manual advises.
@@ -14,8 +14,8 @@ impl Archive {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("wal")).unwrap();
-        give_to_postgres(dir.path());
-        give_to_postgres(&dir.path().join("wal"));
+        chown_to_postgres(dir.path());
+        chown_to_postgres(&dir.path().join("wal"));
         Self { dir }
     }
 
@@ -84,7 +84,7 @@ impl Archive {
         }
         std::fs::write(data.join("postgresql.conf"), conf).unwrap();
         std::fs::write(data.join("recovery.signal"), "").unwrap();
-        give_to_postgres(&data.join("recovery.signal"));
+        chown_to_postgres(&data.join("recovery.signal"));
         plain::start(&data, "");
         let ask = |sql| {
             plain::run(
@@ -93,7 +93,7 @@ impl Archive {
             )
         };
         // Without a snapshot that is held while waiting, which would conflict with the replay.
-        let has_ended = (0..FORM_S * 10).any(|_| {
+        let has_ended = (0..STARTUP_S * 10).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(100));
             ask("SELECT pg_is_in_recovery()").trim() == "f"
         });
@@ -148,8 +148,8 @@ async fn checkpoint(cluster: &TestCluster, primary: usize) {
 }
 
 async fn begin(archive: &Archive, nodes: usize, options: Options) -> (TestCluster, usize) {
-    let cluster = TestCluster::grown(nodes, archive.options(options)).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let cluster = TestCluster::start(nodes, archive.options(options)).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     sql(&cluster.nodes[primary], "CREATE TABLE rows (id int)").await;
     archive.back_up(&cluster.nodes[primary], "backup");
     write(&cluster.nodes[primary], 1_000).await;
@@ -184,7 +184,7 @@ async fn a_new_primary_archives_the_old_primarys_remaining_wal_or_reports_the_ga
     // Another one is damaged on the successor, after its replay.
     crate::wal_loss::damage(&cluster.nodes[second], &(damaged.clone(), 1_000));
     cluster.switch_over(first, second).await;
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     write(&cluster.nodes[second], 500).await;
     let is_replaced = async || {
         cluster.nodes[second]
@@ -196,14 +196,14 @@ async fn a_new_primary_archives_the_old_primarys_remaining_wal_or_reports_the_ga
         .await;
 
     // The next primary fails before it has archived anything, not even its history file, and stays down.
-    cluster.nodes[second].kill_whole();
+    cluster.nodes[second].kill_all();
     let primary = cluster.await_primary(FAILOVER_S, |node| node != second).await;
     archive.set("down", false);
     archive.await_complete(&cluster, primary).await;
 
     // A segment that only the failed primary had.
     cluster.nodes[second].start();
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     archive.set("down", true);
     let lost = write(&cluster.nodes[primary], 1).await;
     write(&cluster.nodes[primary], 1).await;
@@ -211,7 +211,7 @@ async fn a_new_primary_archives_the_old_primarys_remaining_wal_or_reports_the_ga
     for standby in cluster.others(primary) {
         std::fs::remove_file(cluster.nodes[standby].data_dir().join("pg_wal").join(&lost)).unwrap();
     }
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     archive.set("down", false);
     let last = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     await_warning(&cluster, last, &format!("has a gap: {lost}"), true).await;
@@ -250,7 +250,7 @@ async fn a_former_primary_that_returns_late_is_cloned_if_the_archive_has_only_it
             wal.join(&abandoned),
         )
         .unwrap();
-        give_to_postgres(&wal.join(&abandoned));
+        chown_to_postgres(&wal.join(&abandoned));
         std::fs::remove_file(wal.join(fork)).unwrap();
     };
     assert!(crate::rejoin::return_late(&mut cluster, exchange).await);
@@ -275,13 +275,17 @@ async fn a_former_primary_returns(diverges: bool) {
         !cluster.others(old).into_iter().any(has)
     };
     cluster
-        .until("only the primary has its oldest segment", FORM_S, is_only_copy)
+        .until("only the primary has its oldest segment", STARTUP_S, is_only_copy)
         .await;
     let mut frozen = Vec::new();
     if diverges {
         let change = r#"{"synchronous_standby_timeout": 60, "postgresql": {"remove_data_directory_on_diverged_timelines": true}}"#;
         assert_eq!(
-            cluster.nodes[old].rest.order("PATCH", "/config", change).await.0,
+            cluster.nodes[old]
+                .rest
+                .request("PATCH", "/config", change)
+                .await
+                .0,
             200
         );
         frozen.extend(
@@ -296,7 +300,7 @@ async fn a_former_primary_returns(diverges: bool) {
         )
         .await;
     }
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     for (node, pid) in frozen {
         cluster.nodes[node].postgres.discard_receiver(pid);
     }
@@ -324,13 +328,13 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
     let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
 
     // The drill's files appear just after the primary's failure, so the promotion takes the same number.
-    let timeline: u32 = cluster.told(first, "/timeline").await.parse().unwrap();
+    let timeline: u32 = cluster.patroni_field(first, "/timeline").await.parse().unwrap();
     let history = archive.path(&format!("wal/{:08X}.history", timeline + 1));
     tokio::task::block_in_place(|| archive.restore(&cluster, true));
     let drill = std::fs::read(&history).unwrap();
     std::fs::rename(&history, archive.path("drill")).unwrap();
     sql(&cluster.nodes[first], "INSERT INTO rows VALUES (1)").await;
-    cluster.nodes[first].kill_whole();
+    cluster.nodes[first].kill_all();
     std::fs::rename(archive.path("drill"), &history).unwrap();
     cluster.await_primary(FAILOVER_S, |node| node != first).await;
     cluster.nodes[first].start();
@@ -347,7 +351,7 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
     let fresh = cluster
         .find("a timeline above the drill's", FAILOVER_S, is_fresh)
         .await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     write(&cluster.nodes[primary], 500).await;
     archive.await_complete(&cluster, primary).await;
     assert_eq!(std::fs::read(&history).unwrap(), drill);
@@ -360,10 +364,13 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
     }
     write(&cluster.nodes[primary], 500).await;
     archive.set("hangs", true);
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     let next = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     write(&cluster.nodes[next], 500).await;
-    assert_eq!(cluster.told(next, "/timeline").await, (fresh + 2).to_string());
+    assert_eq!(
+        cluster.patroni_field(next, "/timeline").await,
+        (fresh + 2).to_string()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -386,15 +393,15 @@ async fn conflicting_wal_in_the_archive_is_reported_as_a_gap_until_the_next_back
 async fn sites_that_share_only_an_archive_switch_there_and_back() {
     use crate::site_switch::{run, token};
     let archive = Archive::new();
-    let (first, _) = begin(&archive, 1, Options::calm()).await;
+    let (first, _) = begin(&archive, 1, Options::long_lease()).await;
     let following = format!(
         "standby_cluster: {}",
         crate::standby_cluster::following(&first.nodes[0])
     );
-    let mut second = TestCluster::new(1, archive.options(Options::calm().with(&following)));
+    let mut second = TestCluster::new(1, archive.options(Options::long_lease().with(&following)));
     second.nodes[0].start();
     second
-        .until("it streams", FORM_S, async || {
+        .until("it streams", STARTUP_S, async || {
             second.nodes[0]
                 .rest
                 .patroni("/replication_state")
@@ -407,13 +414,13 @@ async fn sites_that_share_only_an_archive_switch_there_and_back() {
     let change =
         format!(r#"{{"standby_cluster": {{"host": null, "port": null, "restore_command": "{restore}"}}}}"#);
     assert_eq!(
-        second.nodes[0].rest.order("PATCH", "/config", &change).await.0,
+        second.nodes[0].rest.request("PATCH", "/config", &change).await.0,
         200
     );
     for (from, to, rows) in [(&first, &second, "1001"), (&second, &first, "1002")] {
         let (old, new) = (&from.nodes[0], &to.nodes[0]);
         sql(old, "INSERT INTO rows VALUES (1)").await;
-        assert_eq!(old.rest.order("PATCH", "/config", &change).await.0, 200);
+        assert_eq!(old.rest.request("PATCH", "/config", &change).await.0, 200);
         run(old, "procedure watch", 0).await;
         let site = to
             .find("the ID", RETURN_S, async || new.rest.get_json("/site").await)
@@ -443,16 +450,16 @@ async fn sites_that_share_only_an_archive_switch_there_and_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timelines() {
     let archive = Archive::new();
-    let (mut first, _) = begin(&archive, 1, Options::calm()).await;
+    let (mut first, _) = begin(&archive, 1, Options::long_lease()).await;
     let source = &first.nodes[0];
     let port = source.postgres.client_config().get_ports()[0];
     let following = format!("standby_cluster: {{host: {}, port: {port}}}", source.ip);
-    let mut second = TestCluster::new(1, archive.options(Options::calm().with(&following)));
+    let mut second = TestCluster::new(1, archive.options(Options::long_lease().with(&following)));
     second.nodes[0].start();
     let has = async |second: &TestCluster, rows: &str| {
         let count = async || second.nodes[0].postgres.sql("SELECT count(*) FROM rows").await;
         second
-            .assert_eventually("the rows arrive", FORM_S, async || {
+            .assert_eventually("the rows arrive", STARTUP_S, async || {
                 count().await.as_deref() == Ok(rows)
             })
             .await;
@@ -465,7 +472,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
 
     // The promotion ends the call of restore_command in which the standby leader hangs.
     archive.set("hangs", true);
-    first.nodes[0].kill_whole();
+    first.nodes[0].kill_all();
     archive.set("down", false);
     let hangs = async || {
         let is_server_call = |title: String| title.contains("sleep 600") && title.contains("pg_wal/RECOVERY");
@@ -479,7 +486,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
     second.until("restore_command hangs", RETURN_S, hangs).await;
     archive.set("hangs", false);
     let file = second.nodes[0].file();
-    let (code, said) = crate::matriarch(&[
+    let (code, output) = crate::matriarch(&[
         "-c",
         file.to_str().unwrap(),
         "promote-cluster",
@@ -487,7 +494,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
         "--force",
     ])
     .await;
-    assert_eq!(code, 0, "{said}");
+    assert_eq!(code, 0, "{output}");
     second.await_primary(FAILOVER_S, |_| true).await;
     write(&second.nodes[0], 500).await;
     archive.await_complete(&second, 0).await;
@@ -510,13 +517,15 @@ async fn a_failing_archive_does_not_fill_the_disk_of_the_last_member() {
             let statement = "INSERT INTO rows VALUES (0); SELECT pg_switch_wal(), pg_sleep(0.5)";
             let _ = cluster.nodes[node].postgres.sql(statement).await;
             cluster
-                .latest(node, "/cluster")
+                .get_latest(node, "/cluster")
                 .await
                 .matches("MB of WAL that is not archived")
                 .count()
                 > usize::from(node != first)
         };
-        cluster.until("the primary's disk is full", FORM_S, is_full).await;
+        cluster
+            .until("the primary's disk is full", STARTUP_S, is_full)
+            .await;
     };
     fill(first).await;
     let second = cluster.await_primary(RETURN_S, |node| node != first).await;
@@ -525,7 +534,7 @@ async fn a_failing_archive_does_not_fill_the_disk_of_the_last_member() {
     fill(second).await;
     let is_spared = async || {
         cluster
-            .latest(last, "/explain")
+            .get_latest(last, "/explain")
             .await
             .contains("known to have free space")
     };
@@ -536,7 +545,7 @@ async fn a_failing_archive_does_not_fill_the_disk_of_the_last_member() {
 
     archive.set("down", false);
     let body = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[last].name);
-    let (status, text) = cluster.nodes[last].rest.order("POST", "/failover", &body).await;
+    let (status, text) = cluster.nodes[last].rest.request("POST", "/failover", &body).await;
     assert_eq!(status, 200, "{text}");
     let kept = format!("SELECT count(*) > {before} FROM rows");
     assert_eq!(sql(&cluster.nodes[last], &kept).await, "t");

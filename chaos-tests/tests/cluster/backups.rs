@@ -1,9 +1,9 @@
 //! Copies of the data from a backup store: a new replica, and the whole cluster as it was before a mistake.
 
 use crate::{RETURN_S, matriarch};
-use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
+use matriarch_chaos::cluster::{chown_to_postgres, postgres_ids};
 use matriarch_chaos::plain::has_pgbackrest;
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +25,7 @@ fn with_store() -> Options {
             "archive_mode: 'on'",
             "archive_command: 'pgbackrest --config={dir}/pgbackrest.conf --stanza=main archive-push %p'",
         ],
-        ..Options::calm()
+        ..Options::long_lease()
     }
 }
 
@@ -33,7 +33,7 @@ fn with_store() -> Options {
 fn configure_store(cluster: &TestCluster, at: usize, nodes: &[usize]) {
     let repo = cluster.dir().join("repo");
     std::fs::create_dir_all(&repo).unwrap();
-    give_to_postgres(&repo);
+    chown_to_postgres(&repo);
     let mut all = String::new();
     for (i, node) in nodes.iter().map(|node| &cluster.nodes[*node]).enumerate() {
         let port = node.postgres.client_config().get_ports()[0];
@@ -66,9 +66,9 @@ async fn pgbackrest(dir: &Path, words: &[&str]) {
     }
     let output = tokio::task::spawn_blocking(move || command.output().unwrap());
     let output = output.await.unwrap();
-    let said =
+    let printed =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "pgbackrest {words:?}: {said}");
+    assert!(output.status.success(), "pgbackrest {words:?}: {printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,7 +84,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
         .nodes
         .iter_mut()
         .for_each(matriarch_chaos::node::Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let others = cluster.others(primary);
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
     sql(primary, "CREATE TABLE kept (id int)").await;
@@ -98,20 +98,21 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     configure_store(&cluster, primary, &[primary]);
 
     // A replica is made anew from it.
-    let anew = others[1];
-    let (file, name) = (cluster.nodes[anew].file(), cluster.nodes[anew].name.clone());
-    let scope = cluster.told(anew, "/patroni/scope").await;
-    let (code, said) = matriarch(&["-c", file.to_str().unwrap(), "reinit", &scope, &name, "--force"]).await;
-    assert_eq!(code, 0, "{said}");
-    let label = cluster.nodes[anew].data_dir().join("backup_label.old");
+    let rebuilt = others[1];
+    let (file, name) = (cluster.nodes[rebuilt].file(), cluster.nodes[rebuilt].name.clone());
+    let scope = cluster.patroni_field(rebuilt, "/patroni/scope").await;
+    let (code, printed) =
+        matriarch(&["-c", file.to_str().unwrap(), "reinit", &scope, &name, "--force"]).await;
+    assert_eq!(code, 0, "{printed}");
+    let label = cluster.nodes[rebuilt].data_dir().join("backup_label.old");
     cluster
-        .until("the replica comes from pgBackRest", FORM_S, async || {
+        .until("the replica comes from pgBackRest", STARTUP_S, async || {
             std::fs::read_to_string(&label).is_ok_and(|text| text.contains("pgBackRest"))
         })
         .await;
-    cluster.await_streaming(anew, FORM_S).await;
+    cluster.await_streaming(rebuilt, STARTUP_S).await;
     assert!(
-        cluster.nodes[anew]
+        cluster.nodes[rebuilt]
             .log()
             .contains("replica creation method broken failed")
     );
@@ -126,7 +127,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
             cluster.nodes[primary].postgres.sql(&archived).await.as_deref() == Ok("t")
         })
         .await;
-    let timeline: u32 = cluster.told(primary, "/timeline").await.parse().unwrap();
+    let timeline: u32 = cluster.patroni_field(primary, "/timeline").await.parse().unwrap();
     for node in &mut cluster.nodes {
         node.terminate();
     }
@@ -158,7 +159,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
         reason.unwrap_or_default()
     };
     cluster
-        .until("the nodes ask for a new group", FORM_S, async || {
+        .until("the nodes ask for a new group", STARTUP_S, async || {
             reason()
                 .await
                 .contains("creates a new one from the most advanced data")
@@ -166,12 +167,12 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
         .await;
     let file = cluster.nodes[primary].file();
     let bootstrap = ["-c", file.to_str().unwrap(), "bootstrap", "--force"];
-    let (code, said) = matriarch(&bootstrap).await;
-    assert_eq!(code, 0, "{said}");
+    let (code, printed) = matriarch(&bootstrap).await;
+    assert_eq!(code, 0, "{printed}");
     cluster
         .until(
             "the others' data is not given up without a word",
-            FORM_S,
+            STARTUP_S,
             async || {
                 reason()
                     .await
@@ -184,10 +185,10 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
         .map(|node| cluster.nodes[*node].name.as_str())
         .collect();
     let without = ["--without", names[0], "--without", names[1]];
-    let (code, said) = matriarch(&[bootstrap.as_slice(), &without].concat()).await;
-    assert_eq!(code, 0, "{said}");
+    let (code, printed) = matriarch(&[bootstrap.as_slice(), &without].concat()).await;
+    assert_eq!(code, 0, "{printed}");
 
-    assert_eq!(cluster.await_whole(FORM_S).await, primary);
+    assert_eq!(cluster.await_converged(STARTUP_S).await, primary);
     for node in 0..3 {
         let rows = cluster.nodes[node]
             .postgres
@@ -195,6 +196,6 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
             .await;
         assert_eq!(rows.as_deref(), Ok("1"), "{}", cluster.nodes[node].name);
     }
-    let now: u32 = cluster.told(primary, "/timeline").await.parse().unwrap();
+    let now: u32 = cluster.patroni_field(primary, "/timeline").await.parse().unwrap();
     assert!(now > timeline, "{timeline} -> {now}");
 }

@@ -2,20 +2,20 @@
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::{FORM_S, Options, TestCluster, plain, processes, writer};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain, processes, writer};
 use std::io::{ErrorKind, Read, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-/// Waits until the daemon of a node has given up, and demands exit code 1 and a sentence that names `word`.
-async fn demand_refusal(cluster: &mut TestCluster, node: usize, word: &str) {
+/// Waits until the daemon of a node has given up, and demands exit code 1 and a sentence that names `expected`.
+async fn assert_refusal(cluster: &mut TestCluster, node: usize, expected: &str) {
     let status = cluster.nodes[node].await_exit().await;
     assert_eq!(status.code(), Some(1), "exit status {status}");
     let log = cluster.nodes[node].log();
     let last = log.lines().last().unwrap_or_default();
     assert!(
-        last.contains(word),
-        "the last line does not name {word:?}:\n{log}"
+        last.contains(expected),
+        "the last line does not name {expected:?}:\n{log}"
     );
     cluster
         .until("no process is left behind", 20, async || {
@@ -29,9 +29,9 @@ async fn pair() -> (TestCluster, usize) {
     let mut cluster = TestCluster::new(3, Options::default());
     cluster.nodes[0].start();
     cluster.nodes[1].start();
-    cluster.begin_without(2).await;
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
-    cluster.await_streaming(1 - primary, FORM_S).await;
+    cluster.bootstrap_without(2).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
+    cluster.await_streaming(1 - primary, STARTUP_S).await;
     (cluster, primary)
 }
 
@@ -44,7 +44,7 @@ async fn a_second_node_of_the_same_name_is_refused() {
         .replace("name: node3\n", "name: node2\n");
     std::fs::write(&file, text).unwrap();
     cluster.nodes[2].start();
-    demand_refusal(&mut cluster, 2, "node2").await;
+    assert_refusal(&mut cluster, 2, "node2").await;
     assert!(
         !cluster.nodes[2].data_dir().join("PG_VERSION").exists(),
         "the impostor has made a data directory"
@@ -60,7 +60,7 @@ async fn a_data_directory_of_another_cluster_is_refused_and_left_alone() {
     plain::initdb(&data_dir);
     let before = std::fs::read(data_dir.join("global/pg_control")).unwrap();
     cluster.nodes[2].start();
-    demand_refusal(&mut cluster, 2, &data_dir.display().to_string()).await;
+    assert_refusal(&mut cluster, 2, &data_dir.display().to_string()).await;
     let after = std::fs::read(data_dir.join("global/pg_control")).unwrap();
     assert!(before == after, "the foreign directory was touched");
     assert!(
@@ -122,13 +122,13 @@ async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
         .arg(node.file())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned();
-    assert!(said.contains(&taken), "{said}");
+    let output = String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned();
+    assert!(output.contains(&taken), "{output}");
     cluster.nodes[0].start();
     cluster
         .until(
             "a server that cannot start, or takes the other for its own",
-            FORM_S,
+            STARTUP_S,
             async || {
                 let log = cluster.nodes[0].log();
                 log.contains(&taken) || log.contains("accepting writes")
@@ -138,7 +138,7 @@ async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
     assert_eq!(ask(ROLES), before, "roles of another database were changed");
     assert!(!cluster.nodes[0].log().contains("accepting writes"));
     plain::stop(&other);
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
 }
 
 /// What a scanner or a misdirected client sends.
@@ -157,7 +157,7 @@ fn garbage() -> Vec<Vec<u8>> {
 }
 
 /// Sends bytes and waits until the other side closes the connection.
-fn demand_closed(address: (Ipv4Addr, u16), bytes: &[u8]) {
+fn assert_closed(address: (Ipv4Addr, u16), bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).expect("the port accepts");
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     // It may be closed before all is sent.
@@ -174,11 +174,11 @@ fn demand_closed(address: (Ipv4Addr, u16), bytes: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_the_ports_closes_the_connection_and_does_nothing_else() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     writer::prepare(&cluster).await;
     let client = matriarch_chaos::Writer::start(&cluster);
-    client.await_flow(&cluster, 10, 20).await;
+    client.await_writes(&cluster, 10, 20).await;
     let lines = cluster.nodes[primary].log().lines().count();
     let (peer, rest) = (
         cluster.nodes[primary].peer_addr(),
@@ -188,25 +188,28 @@ async fn garbage_on_the_ports_closes_the_connection_and_does_nothing_else() {
     let sent = tokio::task::spawn_blocking(move || {
         let all = garbage();
         for bytes in &all {
-            demand_closed(peer, bytes);
+            assert_closed(peer, bytes);
         }
         let valid_http = 1;
         for bytes in all.iter().skip(valid_http) {
-            demand_closed(rest, bytes);
+            assert_closed(rest, bytes);
         }
         all.len() * 2 - valid_http
     })
     .await
     .unwrap();
     drop(silent);
-    client.await_flow(&cluster, 100, 20).await;
+    client.await_writes(&cluster, 100, 20).await;
     assert_eq!(client.connections(), 1, "the writing client noticed");
     client.stop().await;
     assert!(cluster.nodes[primary].exit().is_none(), "the daemon ended");
-    assert_eq!(cluster.await_whole(20).await, primary);
-    let said = cluster.nodes[primary].log().lines().count() - lines;
+    assert_eq!(cluster.await_converged(20).await, primary);
+    let output = cluster.nodes[primary].log().lines().count() - lines;
     // One line for each that sent something and one for each silent connection, plus what the daemon says anyway.
-    assert!(said <= sent + 50 + 40, "{said} log lines for {sent} connections");
+    assert!(
+        output <= sent + 50 + 40,
+        "{output} log lines for {sent} connections"
+    );
     let panicked = cluster.nodes[primary].log().contains("panicked");
     assert!(
         !panicked,

@@ -2,24 +2,24 @@
 
 use crate::{Clients, FAILOVER_S};
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
 /// Starts the nodes in this order with this pause, and checks that they are one cluster with one primary.
-async fn forms(order: [usize; 3], pause: Duration) {
+async fn bootstrap_in_order(order: [usize; 3], pause: Duration) {
     let mut cluster = TestCluster::new(3, Options::default());
     for node in order {
         cluster.nodes[node].start();
         tokio::time::sleep(pause).await;
     }
-    let primary = cluster.await_whole(FORM_S).await;
-    demand_one_cluster(&cluster, primary).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
+    assert_one_cluster(&cluster, primary).await;
 }
 
 /// Exactly one PostgreSQL accepts writes, and all are copies of one database.
-async fn demand_one_cluster(cluster: &TestCluster, primary: usize) {
+async fn assert_one_cluster(cluster: &TestCluster, primary: usize) {
     let mut identifiers = Vec::new();
     for (i, node) in cluster.nodes.iter().enumerate() {
         let in_recovery = node.postgres.sql("SELECT pg_is_in_recovery()").await.unwrap();
@@ -42,12 +42,12 @@ async fn demand_one_cluster(cluster: &TestCluster, primary: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_empty_nodes_started_at_once_bootstrap_one_primary() {
-    forms([0, 1, 2], Duration::ZERO).await;
+    bootstrap_in_order([0, 1, 2], Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_empty_nodes_started_in_reverse_with_delays_bootstrap_one_primary() {
-    forms([2, 1, 0], Duration::from_millis(1500)).await;
+    bootstrap_in_order([2, 1, 0], Duration::from_millis(1500)).await;
 }
 
 /// Runs the program on the machine of a node as a person does, who types this; whether it succeeded, and what it said.
@@ -62,8 +62,8 @@ async fn matriarch(cluster: &TestCluster, node: usize, words: &[&str], typed: &s
     // It may have ended without a question.
     let _ = child.stdin.take().unwrap().write_all(typed.as_bytes()).await;
     let output = child.wait_with_output().await.unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8(said).unwrap())
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8(text).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,40 +85,40 @@ async fn one_node_cannot_bootstrap_and_two_of_three_need_operator_confirmation()
     let absent = format!("{ip}:{port}");
     let without = format!("bootstrap --without {absent}");
     cluster
-        .until("`list` says whom they wait for", FORM_S, async || {
+        .until("`list` says whom they wait for", STARTUP_S, async || {
             matriarch(&cluster, 2, &["list"], "").await.1.contains(&without)
         })
         .await;
     let words = ["bootstrap", "--without", &absent];
-    let (done, said) = matriarch(&cluster, 2, &words, "another\n").await;
-    assert!(!done && said.contains("cluster name does not match"), "{said}");
+    let (done, text) = matriarch(&cluster, 2, &words, "another\n").await;
+    assert!(!done && text.contains("cluster name does not match"), "{text}");
     for node in [1, 2] {
-        let made = cluster.nodes[node].data_dir().join("PG_VERSION").exists();
-        assert!(!made, "a database was made although the third may have one");
+        let created = cluster.nodes[node].data_dir().join("PG_VERSION").exists();
+        assert!(!created, "a database was made although the third may have one");
     }
     let scope = cluster.nodes[2].rest.patroni("/patroni/scope").await.unwrap();
-    let (done, said) = matriarch(&cluster, 2, &words, &format!("{scope}\n")).await;
-    assert!(done, "{said}");
-    let first = cluster.await_primary(FORM_S, |_| true).await;
+    let (done, text) = matriarch(&cluster, 2, &words, &format!("{scope}\n")).await;
+    assert!(done, "{text}");
+    let first = cluster.await_primary(STARTUP_S, |_| true).await;
     cluster.nodes[0].start();
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     assert_eq!(primary, first, "the newcomer moved the primary");
-    demand_one_cluster(&cluster, primary).await;
+    assert_one_cluster(&cluster, primary).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_clone_and_stream_and_every_row_reaches_them() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
-    crowd.await_flow(&cluster).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    let clients = Clients::start(&cluster).await;
+    clients.await_writes(&cluster).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
     for replica in cluster.others(primary) {
         cluster.await_streaming(replica, 20).await;
-        matriarch_chaos::oracle::judge(&cluster, replica, &writes)
+        matriarch_chaos::oracle::verify(&cluster, replica, &writes)
             .await
-            .demand_nothing_lost();
+            .assert_nothing_lost();
     }
     cluster
         .until("each replica streams from a slot of its own", 20, async || {
@@ -134,18 +134,18 @@ async fn a_witness_holds_no_data_and_its_vote_allows_a_failover() {
         witness: Some(2),
         ..Options::default()
     };
-    let mut cluster = TestCluster::grown(3, options).await;
+    let mut cluster = TestCluster::start(3, options).await;
     let old = cluster.await_primary(20, |_| true).await;
     assert!(
         cluster.nodes[2].postgres.processes().is_empty(),
         "a witness runs PostgreSQL"
     );
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert_ne!(new, 2, "a witness became primary");
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
     cluster.nodes[2].terminate();
     cluster.nodes[2].await_exit().await;
 }

@@ -2,14 +2,14 @@
 
 use crate::FAILOVER_S;
 use crate::members::matriarch;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, cluster::give_to_postgres};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, cluster::chown_to_postgres};
 use std::path::PathBuf;
 
 /// A script in the node's directory.
 fn script(node: &Node, name: &str, text: &str) -> PathBuf {
     let path = node.dir.join(name);
     std::fs::write(&path, text).unwrap();
-    give_to_postgres(&path);
+    chown_to_postgres(&path);
     path
 }
 
@@ -21,13 +21,13 @@ fn add(node: &Node, section: &str, lines: &str) {
     std::fs::write(node.file(), text.replacen(&head, &format!("{head}{lines}"), 1)).unwrap();
 }
 
-fn told(node: &Node) -> Vec<String> {
+fn recorded_calls(node: &Node) -> Vec<String> {
     let text = std::fs::read_to_string(node.dir.join("told")).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }
 
 /// Writes down every callback and script with its arguments.
-fn listen(node: &Node) {
+fn record_calls(node: &Node) {
     let note = script(
         node,
         "note.sh",
@@ -40,12 +40,16 @@ fn listen(node: &Node) {
     add(node, "postgresql", &lines);
 }
 
-async fn until_told(cluster: &TestCluster, node: usize, what: &str) {
+async fn await_calls(cluster: &TestCluster, node: usize, what: &str) {
     cluster
         .until(
             &format!("{} is told '{what}'", cluster.nodes[node].name),
             20,
-            async || told(&cluster.nodes[node]).iter().any(|line| line == what),
+            async || {
+                recorded_calls(&cluster.nodes[node])
+                    .iter()
+                    .any(|line| line == what)
+            },
         )
         .await;
 }
@@ -53,35 +57,38 @@ async fn until_told(cluster: &TestCluster, node: usize, what: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callbacks_run_on_each_change_with_patroni_arguments() {
     let mut cluster = TestCluster::new(3, Options::default());
-    cluster.nodes.iter().for_each(listen);
+    cluster.nodes.iter().for_each(record_calls);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let old = cluster.await_whole(FORM_S).await;
+    let old = cluster.await_converged(STARTUP_S).await;
     let scope = cluster.nodes[old].rest.patroni("/patroni/scope").await.unwrap();
-    until_told(&cluster, old, &format!("on_start primary {scope}")).await;
-    assert_eq!(told(&cluster.nodes[old])[0], format!("on_start primary {scope}"));
+    await_calls(&cluster, old, &format!("on_start primary {scope}")).await;
+    assert_eq!(
+        recorded_calls(&cluster.nodes[old])[0],
+        format!("on_start primary {scope}")
+    );
     for replica in cluster.others(old) {
-        until_told(&cluster, replica, &format!("on_start replica {scope}")).await;
+        await_calls(&cluster, replica, &format!("on_start replica {scope}")).await;
     }
     for (node, role) in [(old, "primary"), (cluster.others(old)[0], "replica")] {
-        let before = told(&cluster.nodes[node]).len();
-        let answer = cluster.nodes[node].rest.order("POST", "/restart", "{}").await;
+        let before = recorded_calls(&cluster.nodes[node]).len();
+        let answer = cluster.nodes[node].rest.request("POST", "/restart", "{}").await;
         assert_eq!(answer, (200, "restarted successfully".to_owned()));
-        until_told(&cluster, node, &format!("on_restart {role} {scope}")).await;
-        let lines = told(&cluster.nodes[node]).split_off(before);
+        await_calls(&cluster, node, &format!("on_restart {role} {scope}")).await;
+        let lines = recorded_calls(&cluster.nodes[node]).split_off(before);
         let other = lines
             .iter()
             .any(|line| line.starts_with("on_st") || line.starts_with("on_role"));
         assert!(!other, "a restart is one event: {lines:?}");
     }
-    cluster.await_whole(FORM_S).await;
-    cluster.nodes[old].kill_whole();
+    cluster.await_converged(STARTUP_S).await;
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    until_told(&cluster, new, &format!("on_role_change primary {scope}")).await;
+    await_calls(&cluster, new, &format!("on_role_change primary {scope}")).await;
     let third = cluster.others(new).into_iter().find(|i| *i != old).unwrap();
-    until_told(&cluster, third, &format!("on_reload replica {scope}")).await;
+    await_calls(&cluster, third, &format!("on_reload replica {scope}")).await;
     cluster.nodes[third].terminate();
-    until_told(&cluster, third, &format!("on_stop replica {scope}")).await;
-    let lines = told(&cluster.nodes[third]);
+    await_calls(&cluster, third, &format!("on_stop replica {scope}")).await;
+    let lines = recorded_calls(&cluster.nodes[third]);
     let place = |what: &str| lines.iter().position(|line| line.starts_with(what));
     assert!(place("before_stop") < place("on_stop"), "{lines:?}");
 }
@@ -90,9 +97,9 @@ async fn callbacks_run_on_each_change_with_patroni_arguments() {
 async fn callbacks_can_be_set_in_the_dynamic_configuration() {
     let mut cluster = TestCluster::new(2, Options::default());
     // One has its own, which go before.
-    listen(&cluster.nodes[0]);
+    record_calls(&cluster.nodes[0]);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let old = cluster.await_whole(FORM_S).await;
+    let old = cluster.await_converged(STARTUP_S).await;
     let scope = cluster.nodes[old].rest.patroni("/patroni/scope").await.unwrap();
     let note = script(
         &cluster.nodes[1],
@@ -104,7 +111,11 @@ async fn callbacks_can_be_set_in_the_dynamic_configuration() {
         note.display()
     );
     assert_eq!(
-        cluster.nodes[old].rest.order("PATCH", "/config", &change).await.0,
+        cluster.nodes[old]
+            .rest
+            .request("PATCH", "/config", &change)
+            .await
+            .0,
         200
     );
     cluster
@@ -121,24 +132,24 @@ async fn callbacks_can_be_set_in_the_dynamic_configuration() {
     assert_eq!(
         cluster.nodes[old]
             .rest
-            .order("POST", "/switchover", &body)
+            .request("POST", "/switchover", &body)
             .await
             .0,
         200
     );
     let role = |node: usize| if node == old { "replica" } else { "primary" };
-    until_told(&cluster, 0, &format!("on_role_change {} {scope}", role(0))).await;
-    until_told(&cluster, 1, &format!("shared on_role_change {} {scope}", role(1))).await;
-    let shared = told(&cluster.nodes[1]);
+    await_calls(&cluster, 0, &format!("on_role_change {} {scope}", role(0))).await;
+    await_calls(&cluster, 1, &format!("shared on_role_change {} {scope}", role(1))).await;
+    let shared = recorded_calls(&cluster.nodes[1]);
     assert!(shared.iter().all(|line| !line.contains(role(0))), "{shared:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
     let mut cluster = TestCluster::new(2, Options::default());
-    cluster.nodes.iter().for_each(listen);
+    cluster.nodes.iter().for_each(record_calls);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let old = cluster.await_whole(FORM_S).await;
+    let old = cluster.await_converged(STARTUP_S).await;
     let (new, scope) = (
         cluster.others(old)[0],
         cluster.nodes[old].rest.patroni("/patroni/scope").await.unwrap(),
@@ -147,14 +158,14 @@ async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
     assert_eq!(
         cluster.nodes[old]
             .rest
-            .order("POST", "/switchover", &body)
+            .request("POST", "/switchover", &body)
             .await
             .0,
         200
     );
-    until_told(&cluster, new, &format!("on_role_change primary {scope}")).await;
-    until_told(&cluster, old, &format!("on_role_change replica {scope}")).await;
-    let lines = told(&cluster.nodes[old]);
+    await_calls(&cluster, new, &format!("on_role_change primary {scope}")).await;
+    await_calls(&cluster, old, &format!("on_role_change replica {scope}")).await;
+    let lines = recorded_calls(&cluster.nodes[old]);
     let place = |what: String| lines.iter().position(|line| *line == what);
     let (stopped, changed) = (
         place(format!("on_stop primary {scope}")),
@@ -166,11 +177,11 @@ async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
     let mut cluster = TestCluster::new(1, Options::default());
-    listen(&cluster.nodes[0]);
+    record_calls(&cluster.nodes[0]);
     cluster.nodes[0].start();
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
-    until_told(&cluster, 0, &format!("on_start primary {scope}")).await;
+    await_calls(&cluster, 0, &format!("on_start primary {scope}")).await;
     cluster
         .until("the cluster is founded", 20, async || {
             cluster.nodes[0].log().contains("rule=initialized")
@@ -178,26 +189,26 @@ async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
         .await;
     // A server that runs does without this directory; none starts so.
     let here = cluster.nodes[0].data_dir().join("pg_notify");
-    let away = cluster.nodes[0].data_dir().join("pg_notify.away");
-    std::fs::rename(&here, &away).unwrap();
+    let moved = cluster.nodes[0].data_dir().join("pg_notify.away");
+    std::fs::rename(&here, &moved).unwrap();
     cluster.nodes[0].postgres.kill_postmaster();
-    until_told(&cluster, 0, &format!("on_role_change demoted {scope}")).await;
+    await_calls(&cluster, 0, &format!("on_role_change demoted {scope}")).await;
     let file = cluster.nodes[0].file().display().to_string();
     for command in ["list", "explain"] {
         let what = format!("{command} says why, in PostgreSQL's words");
         cluster
             .until(&what, FAILOVER_S, async || {
-                let said = matriarch(&["-c", &file, command]).await.1;
-                said.contains("could not open directory") && said.contains("pg_notify")
+                let output = matriarch(&["-c", &file, command]).await.1;
+                output.contains("could not open directory") && output.contains("pg_notify")
             })
             .await;
     }
-    std::fs::rename(&away, &here).unwrap();
+    std::fs::rename(&moved, &here).unwrap();
     // Should it have failed often meanwhile, it is left alone for a minute.
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     cluster
         .until("on_start as the last word", 20, async || {
-            told(&cluster.nodes[0]).last() == Some(&format!("on_start primary {scope}"))
+            recorded_calls(&cluster.nodes[0]).last() == Some(&format!("on_start primary {scope}"))
         })
         .await;
 }
@@ -206,7 +217,7 @@ async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
 async fn a_failing_pre_promote_script_leaves_the_promotion_to_another_node() {
     let mut cluster = TestCluster::new(3, Options::default());
     cluster.nodes.iter_mut().for_each(Node::start);
-    let old = cluster.await_whole(FORM_S).await;
+    let old = cluster.await_converged(STARTUP_S).await;
     // The first by name would be chosen, the other being equal.
     let refusing = cluster.others(old)[0];
     let pid = cluster.nodes[refusing].postgres.postmaster_pid();
@@ -214,8 +225,8 @@ async fn a_failing_pre_promote_script_leaves_the_promotion_to_another_node() {
     cluster.nodes[refusing].reap();
     add(&cluster.nodes[refusing], "postgresql", "  pre_promote: 'false'\n");
     cluster.nodes[refusing].start();
-    cluster.await_whole(FORM_S).await;
-    cluster.nodes[old].kill_whole();
+    cluster.await_converged(STARTUP_S).await;
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert_ne!(new, refusing);
     cluster.await_streaming(refusing, 30).await;
@@ -244,9 +255,9 @@ async fn a_failing_post_bootstrap_script_aborts_the_bootstrap_and_a_retry_succee
         );
     }
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
-    let made = "SELECT count(*) FROM pg_class WHERE relname = 'made_by_script'";
-    assert_eq!(cluster.nodes[primary].postgres.sql(made).await.unwrap(), "1");
+    let primary = cluster.await_converged(STARTUP_S).await;
+    let created = "SELECT count(*) FROM pg_class WHERE relname = 'made_by_script'";
+    assert_eq!(cluster.nodes[primary].postgres.sql(created).await.unwrap(), "1");
     let complaints = cluster.nodes.iter().map(|node| {
         node.log()
             .matches("bootstrap.post_bootstrap: sh failed with exit status: 1")

@@ -1,7 +1,7 @@
 //! Certificates that end soon: everybody who looks is told, and new files are taken up without a restart.
 
 use crate::{RETURN_S, matriarch};
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
 use std::time::Duration;
 
 const DAY_S: u64 = 86_400;
@@ -46,7 +46,7 @@ impl Authority {
 async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),
-        ..Options::calm()
+        ..Options::long_lease()
     };
     let mut cluster = TestCluster::new(3, options);
     let authority = Authority::new();
@@ -55,7 +55,7 @@ async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
     assert_eq!(code, 0, "{text}");
     assert!(text.contains("warning: raft.certfile: "), "{text}");
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
 
     let file = cluster.nodes[primary].file();
     let list = ["-c", file.to_str().unwrap(), "list"];
@@ -89,7 +89,7 @@ async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
         })
         .await;
     assert_eq!(
-        cluster.await_whole(RETURN_S).await,
+        cluster.await_converged(RETURN_S).await,
         primary,
         "nothing was restarted"
     );

@@ -1,10 +1,10 @@
 //! What clients of the proxy can rely on: a moved session has its old state, and TLS does not end at the proxy.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Options, TestCluster, certificate, plain, processes};
+use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, certificate, plain, processes};
 use serde_json::{Value, json};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -138,7 +138,7 @@ impl Server {
         let addresses = Addresses::take(2);
         let dir = tempfile::Builder::new().prefix("clients-").tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        give_to_postgres(dir.path());
+        chown_to_postgres(dir.path());
         let server = Self {
             at: [addresses.ip(0), addresses.ip(1)],
             dir,
@@ -171,12 +171,12 @@ impl Server {
     ) -> Vec<(&'static str, bool)> {
         let [old, new] = self.at.map(|at| (at, POSTGRES_PORT));
         let dir = tempfile::tempdir().unwrap();
-        let orders = ProxySetup {
+        let setup = ProxySetup {
             is_movable: true,
             options,
             ..ProxySetup::new(self.at[0], PORT, old)
         };
-        let mut proxy = LoneProxy::start(dir.path(), &orders);
+        let mut proxy = StandaloneProxy::start(dir.path(), &setup);
         let admin = self.connect(POSTGRES_PORT, "user=postgres").await;
         let backends = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'";
         await_value(&admin, backends, "0").await;
@@ -193,7 +193,7 @@ impl Server {
         let pids = "SELECT string_agg(pid::text, ',') FROM pg_stat_activity WHERE usename = 'app'";
         let pids = value(&admin, pids).await.unwrap();
         if planned {
-            proxy.lead(1, None, Some(new));
+            proxy.set_primary(1, None, Some(new));
             // A session with a request logs in at the next primary once its state is known.
             for (_, (name, _, client)) in cases.iter().zip(&sessions).filter(|(case, _)| case.moves) {
                 let own = format!("{backends} AND datname = '{name}'");
@@ -203,7 +203,7 @@ impl Server {
                 }
             }
         }
-        proxy.lead(2, Some(new), None);
+        proxy.set_primary(2, Some(new), None);
         await_value(&admin, &format!("{backends} AND pid IN ({pids})"), "0").await;
         let mut moved = Vec::new();
         for (name, before, client) in sessions {
@@ -315,12 +315,12 @@ async fn a_server_that_refuses_tls_gets_no_password_of_a_tls_client() {
     let dir = tempfile::tempdir().unwrap();
     let (file, key) = certificate::write(dir.path(), [at.to_string(), "proxy".to_owned()]);
     let verified = format!("sslmode=verify-full sslrootcert={}", file.display());
-    let orders = ProxySetup {
+    let setup = ProxySetup {
         certificate: Some((file, key)),
         options: json!({"hold_ms": 300}),
         ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
     };
-    let _proxy = LoneProxy::start(dir.path(), &orders);
+    let _proxy = StandaloneProxy::start(dir.path(), &setup);
     tokio::select! {
         password = false_primary(&listener) => panic!("the false primary received {password:?}"),
         logged_in = logs_in(at, &verified) => assert!(!logged_in),
@@ -344,10 +344,10 @@ async fn verifies_servers(more: &str) {
             "proxy:\n  listen: '{{ip}}'\n  rw: {PORT}\n  ro: 15001\n  hold_timeout: 1s\n{more}"
         ),
         parameters: certificate::PARAMETERS.to_vec(),
-        ..Options::calm()
+        ..Options::long_lease()
     };
     let mut cluster = TestCluster::new(1, options);
-    certificate::give_to(&cluster);
+    certificate::install(&cluster);
     let (at, dir) = (cluster.nodes[0].ip, cluster.nodes[0].dir.clone());
     let other = tempfile::tempdir().unwrap();
     let (other_ca, _) = certificate::write(other.path(), [at.to_string(), "other".to_owned()]);
@@ -365,12 +365,14 @@ async fn verifies_servers(more: &str) {
     cluster.nodes[0].start();
     let logged = async |text: &str| {
         let is_logged = async || cluster.nodes[0].log().contains(text);
-        cluster.until(text, FORM_S, is_logged).await;
+        cluster.until(text, STARTUP_S, is_logged).await;
     };
     logged("the proxy presents certificate").await;
     if more.is_empty() {
         let plain = async || logs_in(at, "sslmode=disable").await;
-        cluster.until("a client without TLS logs in", FORM_S, plain).await;
+        cluster
+            .until("a client without TLS logs in", STARTUP_S, plain)
+            .await;
     }
     assert!(!logs_in(at, "sslmode=require").await, "without a CA");
 
@@ -379,9 +381,11 @@ async fn verifies_servers(more: &str) {
         assert!(!logs_in(at, "sslmode=require").await, "with another CA");
         cluster.nodes[0].log().contains("invalid peer certificate")
     };
-    cluster.until("the certificate is refused", FORM_S, refused).await;
+    cluster
+        .until("the certificate is refused", STARTUP_S, refused)
+        .await;
 
     trust(&dir.join("server.crt"));
     let encrypted = async || logs_in(at, "sslmode=require").await;
-    cluster.until("a TLS client logs in", FORM_S, encrypted).await;
+    cluster.until("a TLS client logs in", STARTUP_S, encrypted).await;
 }

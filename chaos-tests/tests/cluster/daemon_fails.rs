@@ -5,28 +5,28 @@ use matriarch_chaos::{Options, TestCluster, processes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_guard_stops_postgresql_before_failover_when_the_daemon_is_killed() {
-    let mut cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[old].postgres.postmaster_pid().unwrap();
     cluster.nodes[old].kill_daemon();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert!(!processes::is_alive(postmaster), "the guard let PostgreSQL live");
     assert!(
         cluster.nodes[old].postgres.processes().is_empty(),
         "PostgreSQL left orphans"
     );
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_daemon_restart_within_the_lease_does_not_affect_clients() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let (primary, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let (primary, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let guard = cluster.nodes[primary].guard_pid();
     for _ in 0..3 {
@@ -37,7 +37,7 @@ async fn a_daemon_restart_within_the_lease_does_not_affect_clients() {
                 cluster.nodes[primary].rest.is_primary().await
             })
             .await;
-        crowd.await_flow(&cluster).await;
+        clients.await_writes(&cluster).await;
     }
     assert_eq!(
         cluster.nodes[primary].postgres.postmaster_pid(),
@@ -49,16 +49,20 @@ async fn a_daemon_restart_within_the_lease_does_not_affect_clients() {
         guard,
         "the guard was restarted"
     );
-    assert_eq!(crowd.writer.connections(), 1, "the client noticed");
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary, "the primary moved");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(clients.writer.connections(), 1, "the client noticed");
+    assert_eq!(
+        cluster.await_converged(RETURN_S).await,
+        primary,
+        "the primary moved"
+    );
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_daemon_is_failed_over_and_rejoins_when_it_resumes() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let since = matriarch_base::clock::boot_ns();
     cluster.nodes[old].freeze_daemon();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
@@ -66,11 +70,11 @@ async fn a_frozen_daemon_is_failed_over_and_rejoins_when_it_resumes() {
         cluster.nodes[old].postgres.processes().is_empty(),
         "the guard left PostgreSQL alive"
     );
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.nodes[old].thaw_daemon();
     cluster.await_streaming(old, RETURN_S).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_sound();
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_consistent();
     let moved = writes
         .iter()
         .filter(|write| write.node != old && write.is_acked())
@@ -89,9 +93,9 @@ async fn a_frozen_daemon_is_failed_over_and_rejoins_when_it_resumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_guard_is_killed_and_postgresql_does_not_outlive_it() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[old].postgres.postmaster_pid().unwrap();
     // A running daemon would stop PostgreSQL itself.
     cluster.nodes[old].freeze_daemon();
@@ -102,18 +106,18 @@ async fn the_guard_is_killed_and_postgresql_does_not_outlive_it() {
         })
         .await;
     cluster.nodes[old].thaw_daemon();
-    crowd.await_flow(&cluster).await;
-    cluster.await_whole(RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.await_writes(&cluster).await;
+    cluster.await_converged(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replicas_daemon_is_killed_and_its_readers_notice_nothing() {
     // It may be the one that leads the Raft group: another is elected long before the primary's lease ends.
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[replica].postgres.postmaster_pid();
     cluster.nodes[replica].kill_daemon();
     // A standby has no deadline: far beyond the lease its PostgreSQL still runs.
@@ -130,17 +134,17 @@ async fn a_replicas_daemon_is_killed_and_its_readers_notice_nothing() {
         postmaster,
         "a standby was restarted"
     );
-    assert_eq!(crowd.writer.connections(), 1, "the writing client noticed");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(clients.writer.connections(), 1, "the writing client noticed");
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn daemon_shutdown_stops_postgresql_and_leaves_no_processes() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     cluster.nodes[old].terminate();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let status = cluster.nodes[old].await_exit().await;
     assert!(status.success(), "a daemon that was asked to end says {status}");
     cluster
@@ -148,16 +152,16 @@ async fn daemon_shutdown_stops_postgresql_and_leaves_no_processes() {
             processes::of(&cluster.nodes[old].dir).is_empty()
         })
         .await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
-    let cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let guard = cluster.nodes[old].guard_pid().expect("a guard runs");
     // A stopped postmaster passes no signal on, and this backend does not notice its death.
     let (busy, connection) = cluster.nodes[old]
@@ -185,7 +189,7 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
             cluster.nodes[old].postgres.processes().is_empty()
         })
         .await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert!(
         cluster.nodes[old]
@@ -194,13 +198,13 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
     );
     processes::thaw(guard);
     cluster.await_streaming(old, RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_starting_daemon_kills_a_primary_whose_guard_is_frozen_and_spares_a_standby() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(RETURN_S).await;
     for node in [cluster.others(primary)[0], primary] {
         let guard = cluster.nodes[node].guard_pid().expect("a guard runs");
         processes::freeze(guard);

@@ -1,8 +1,8 @@
 //! Faults of a member's data directory: the node keeps its vote, touches nothing that may hold data, and recovers by itself.
 
 use crate::RETURN_S;
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, disk};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, disk};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -22,20 +22,20 @@ async fn await_line(cluster: &TestCluster, node: usize, since: usize, line: &str
 
 /// Kills a node; returns the length of its log.
 fn kill(cluster: &mut TestCluster, node: usize) -> usize {
-    cluster.nodes[node].kill_whole();
+    cluster.nodes[node].kill_all();
     cluster.nodes[node].log().len()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_lock_files_do_not_keep_a_node_down() {
-    let mut cluster = TestCluster::new(2, Options::calm());
+    let mut cluster = TestCluster::new(2, Options::long_lease());
     for node in &mut cluster.nodes {
         // With a socket in the data directory, as in Patroni's examples, every clone has the lock file of its source.
         let text = fs::read_to_string(node.file()).unwrap();
         fs::write(node.file(), text.replace("/socket'", "/socket, .'")).unwrap();
         node.start();
     }
-    let standby = 1 - cluster.await_whole(RETURN_S).await;
+    let standby = 1 - cluster.await_converged(RETURN_S).await;
     let (data, sockets) = (
         cluster.nodes[standby].data_dir(),
         cluster.nodes[standby].dir.join("socket"),
@@ -60,7 +60,7 @@ async fn stale_lock_files_do_not_keep_a_node_down() {
     kill(&mut cluster, standby);
     fs::remove_dir_all(&data).unwrap();
     fs::create_dir(&data).unwrap();
-    give_to_postgres(&data);
+    chown_to_postgres(&data);
     fs::write(data.join(&lock), "").unwrap();
     cluster.nodes[standby].start();
     cluster.await_streaming(standby, RETURN_S).await;
@@ -68,8 +68,8 @@ async fn stale_lock_files_do_not_keep_a_node_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_data_votes_and_is_cloned_from_a_source_that_works() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let (standby, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);
     let (data, gone) = (cluster.nodes[standby].data_dir(), cluster.dir().join("gone"));
     // No base backup of the primary can succeed.
@@ -89,7 +89,7 @@ async fn a_member_without_its_data_votes_and_is_cloned_from_a_source_that_works(
     let since = kill(&mut cluster, standby);
     fs::remove_dir_all(&data).unwrap();
     fs::create_dir(&data).unwrap();
-    give_to_postgres(&data);
+    chown_to_postgres(&data);
     fs::write(data.join("notes.txt"), "mine").unwrap();
     cluster.nodes[standby].start();
     await_line(&cluster, standby, since, "not a PostgreSQL database cluster").await;
@@ -97,7 +97,7 @@ async fn a_member_without_its_data_votes_and_is_cloned_from_a_source_that_works(
     commit(&cluster, primary, 0).await;
     let (status, why) = cluster.nodes[standby]
         .rest
-        .order("POST", "/reinitialize", "{}")
+        .request("POST", "/reinitialize", "{}")
         .await;
     assert_eq!(status, 503, "{why}");
     fs::remove_file(unreadable).unwrap();
@@ -113,7 +113,7 @@ async fn on_volumes(prepare: impl Fn(&TestCluster)) -> Option<(TestCluster, usiz
     }
     let options = Options {
         disk_mib: Some(256),
-        ..Options::calm()
+        ..Options::long_lease()
     };
     let mut cluster = TestCluster::new(3, options);
     let text = fs::read_to_string(cluster.nodes[2].file()).unwrap();
@@ -124,7 +124,7 @@ async fn on_volumes(prepare: impl Fn(&TestCluster)) -> Option<(TestCluster, usiz
     .unwrap();
     prepare(&cluster);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     assert_ne!(primary, 2);
     Some((cluster, primary))
 }

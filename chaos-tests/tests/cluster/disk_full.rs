@@ -5,7 +5,7 @@ use matriarch_chaos::{Options, TestCluster, disk};
 use matriarch_core::cluster::{Code, Condition};
 
 /// The promise: within this time another node accepts rows.
-const GIVE_WAY_S: f64 = 30.0;
+const FAILOVER_LIMIT_S: f64 = 30.0;
 /// Room for a database cluster, its log and one copy of it.
 const DISK_MIB: u64 = 512;
 
@@ -18,14 +18,14 @@ async fn with_disks(mode: Option<&'static str>) -> Option<TestCluster> {
         disk_mib: Some(DISK_MIB),
         ..mode.map_or_else(Options::default, Options::synchronous)
     };
-    Some(TestCluster::grown(3, options).await)
+    Some(TestCluster::start(3, options).await)
 }
 
-async fn trouble_of(cluster: &TestCluster, node: usize, asked: usize) -> Option<String> {
-    let conditions = cluster.nodes[asked].rest.conditions().await?;
+async fn disk_condition(cluster: &TestCluster, node: usize, observer: usize) -> Option<String> {
+    let conditions = cluster.nodes[observer].rest.conditions().await?;
     let is_its = |condition: &Condition| {
-        let is_trouble = matches!(condition.code, Code::PostgresDown | Code::NotPromotable);
-        is_trouble
+        let is_disk_condition = matches!(condition.code, Code::PostgresDown | Code::NotPromotable);
+        is_disk_condition
             && condition
                 .member
                 .as_ref()
@@ -38,24 +38,24 @@ async fn trouble_of(cluster: &TestCluster, node: usize, asked: usize) -> Option<
 }
 
 /// Everybody says why the node is out, and it starts nothing meanwhile.
-async fn await_trouble(cluster: &TestCluster, node: usize, asked: usize, word: &str) {
-    let what = format!("{} says that its disk {word}", cluster.nodes[node].name);
+async fn await_disk_condition(cluster: &TestCluster, node: usize, observer: usize, expected: &str) {
+    let what = format!("{} says that its disk {expected}", cluster.nodes[node].name);
     cluster
         .until(&what, 60, async || {
-            trouble_of(cluster, node, asked)
+            disk_condition(cluster, node, observer)
                 .await
-                .is_some_and(|why| why.contains(word))
+                .is_some_and(|why| why.contains(expected))
         })
         .await;
     let why_not = async || {
-        let explain = cluster.nodes[asked].rest.get_json("/explain").await?;
+        let explain = cluster.nodes[observer].rest.get_json("/explain").await?;
         let mut members = explain["members"].as_array()?.iter();
         let member = members.find(|member| member["name"] == cluster.nodes[node].name.as_str())?;
         Some(member["why_not"].as_str()?.to_owned())
     };
     cluster
         .until(&what, 60, async || {
-            why_not().await.is_some_and(|why| why.contains(word))
+            why_not().await.is_some_and(|why| why.contains(expected))
         })
         .await;
 }
@@ -74,20 +74,20 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
     let Some(cluster) = with_disks(mode).await else {
         return;
     };
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     // With a whole file of the log ahead: at its end PostgreSQL would panic, with rows that no standby has.
     cluster.nodes[old]
         .postgres
         .sql("SELECT pg_switch_wal()")
         .await
         .unwrap();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let since = matriarch_base::clock::boot_ns();
     cluster.disks[old].fill();
     let new = cluster.await_primary(30, |i| i != old).await;
-    crowd.await_flow(&cluster).await;
-    await_trouble(&cluster, old, new, "is full").await;
+    clients.await_writes(&cluster).await;
+    await_disk_condition(&cluster, old, new, "is full").await;
     let (pids, data) = (
         cluster.nodes[old].postgres.postmaster_pid(),
         cluster.nodes[old].data_dir(),
@@ -98,14 +98,14 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
     cluster.await_streaming(old, RETURN_S).await;
     cluster
         .until("nobody speaks of trouble any more", 20, async || {
-            trouble_of(&cluster, old, new).await.is_none()
+            disk_condition(&cluster, old, new).await.is_none()
         })
         .await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
     let gap = matriarch_chaos::oracle::gap_s(&writes, since);
     eprintln!("rows stood still for {gap:.2} s");
-    assert!(gap < GIVE_WAY_S, "rows stood still for {gap:.2} s");
+    assert!(gap < FAILOVER_LIMIT_S, "rows stood still for {gap:.2} s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,7 +113,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
     let Some(cluster) = with_disks(None).await else {
         return;
     };
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
     // To the end of the last log file that there is: PostgreSQL has to need the next one before the node gives way for
     // the lack of room alone.
@@ -122,11 +122,11 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
          AND 16777216 - mod(pg_current_wal_insert_lsn() - '0/0', 16777216) < 1500000";
     cluster
         .until("the end of the last log file", 60, async || {
-            let there = cluster.nodes[old].postgres.sql(at_the_end).await;
-            if there.as_deref() != Ok("t") {
+            let reached = cluster.nodes[old].postgres.sql(at_the_end).await;
+            if reached.as_deref() != Ok("t") {
                 let _ = cluster.nodes[old].postgres.sql(piece).await;
             }
-            there.as_deref() == Ok("t")
+            reached.as_deref() == Ok("t")
         })
         .await;
     for standby in cluster.others(old) {
@@ -146,7 +146,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         })
         .await;
     let new = cluster.await_primary(30, |i| i != old).await;
-    await_trouble(&cluster, old, new, "is full").await;
+    await_disk_condition(&cluster, old, new, "is full").await;
     // The other standby has the beginning of the last record too, and must follow although the new primary writes little.
     cluster.nodes[new]
         .postgres
@@ -162,10 +162,10 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
                 .is_ok()
         })
         .await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     cluster.disks[old].free();
     cluster.await_streaming(old, RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,8 +173,8 @@ async fn a_disk_that_became_read_only_keeps_its_node_out_until_it_is_writable() 
     let Some(cluster) = with_disks(None).await else {
         return;
     };
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     // The kernel remounts only what nobody writes: right after a crash, before anything is started there again.
     cluster.nodes[old].freeze_daemon();
     cluster
@@ -185,10 +185,10 @@ async fn a_disk_that_became_read_only_keeps_its_node_out_until_it_is_writable() 
     cluster.disks[old].set_read_only(true);
     cluster.nodes[old].thaw_daemon();
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    await_trouble(&cluster, old, new, "is read-only").await;
+    await_disk_condition(&cluster, old, new, "is read-only").await;
     cluster.disks[old].set_read_only(false);
     cluster.await_streaming(old, RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,9 +196,9 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
     let Some(cluster) = with_disks(None).await else {
         return;
     };
-    let (primary, _) = cluster.await_leader_elsewhere(20).await;
+    let (primary, _) = cluster.await_separate_raft_leader(20).await;
     let standby = cluster.others(primary)[0];
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
     cluster.disks[standby].fill();
     cluster
@@ -208,10 +208,14 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
             cluster.nodes[standby].postgres.postmaster_pid().is_none()
         })
         .await;
-    await_trouble(&cluster, standby, primary, "is full").await;
-    crowd.await_flow(&cluster).await;
+    await_disk_condition(&cluster, standby, primary, "is full").await;
+    clients.await_writes(&cluster).await;
     cluster.disks[standby].free();
     cluster.await_streaming(standby, RETURN_S).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary, "the primary moved");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(
+        cluster.await_converged(RETURN_S).await,
+        primary,
+        "the primary moved"
+    );
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }

@@ -23,18 +23,18 @@ async fn a_crashed_primary_whose_processes_cannot_exit_is_replaced() {
             return;
         };
         cluster.nodes.iter_mut().for_each(Node::start);
-        let old = cluster.await_whole(RETURN_S).await;
-        let (server, clients) = (&cluster.nodes[old].postgres, Clients::gather(&cluster).await);
+        let old = cluster.await_converged(RETURN_S).await;
+        let (server, clients) = (&cluster.nodes[old].postgres, Clients::start(&cluster).await);
         let stall = cluster.disks[old].stall();
         let writing = "SELECT bool_or(wait_event ILIKE 'walwrite') FROM pg_stat_activity";
         let is_stuck = async || server.sql(writing).await.as_deref() == Ok("t");
         cluster.until("a blocked write", RETURN_S, is_stuck).await;
         server.kill_postmaster();
         cluster.await_primary(FAILOVER_S, |node| node != old).await;
-        clients.await_flow(&cluster).await;
+        clients.await_writes(&cluster).await;
         drop(stall);
         cluster.await_streaming(old, RETURN_S).await;
-        clients.judge(&cluster).await.0.demand_sound();
+        clients.verify(&cluster).await.0.assert_consistent();
     }
 }
 
@@ -47,11 +47,11 @@ async fn stalled_disks_do_not_cost_the_primary_its_lease() {
     };
     cluster.edit_files(|text| text.replace("/raft\n", "/disk/raft\n"));
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.await_whole(RETURN_S).await;
-    let (primary, leader) = cluster.await_leader_elsewhere(20).await;
+    cluster.await_converged(RETURN_S).await;
+    let (primary, leader) = cluster.await_separate_raft_leader(20).await;
     let follower = 3 - primary - leader;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     for stalled in [
         vec![leader, follower],
         vec![primary, follower],
@@ -65,10 +65,10 @@ async fn stalled_disks_do_not_cost_the_primary_its_lease() {
         let write = cluster.nodes[leader].rest.send("PATCH", "/config", &change);
         let _ = tokio::join!(write, tokio::time::sleep(STALL));
         drop(stalls);
-        clients.await_flow(&cluster).await;
-        assert_eq!(cluster.await_whole(RETURN_S).await, primary, "{stalled:?}");
+        clients.await_writes(&cluster).await;
+        assert_eq!(cluster.await_converged(RETURN_S).await, primary, "{stalled:?}");
         let running = cluster.nodes[primary].postgres.postmaster_pid();
         assert_eq!(running, postmaster, "{stalled:?}");
     }
-    clients.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }

@@ -2,9 +2,9 @@
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::Addresses;
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::node::{Node, NodeHost};
-use matriarch_chaos::{FORM_S, Options, TestCluster, writer};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, writer};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
@@ -24,12 +24,12 @@ impl NodeHost for Machine {
 
 fn make(path: &Path) {
     std::fs::create_dir_all(path).unwrap();
-    give_to_postgres(path);
+    chown_to_postgres(path);
 }
 
 fn write(path: &Path, text: &str) {
     std::fs::write(path, text).unwrap();
-    give_to_postgres(path);
+    chown_to_postgres(path);
 }
 
 /// Files in the data directory that differ between the nodes.
@@ -39,7 +39,7 @@ fn certificate_of(node: usize) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{node}\n-----END CERTIFICATE-----\n")
 }
 
-/// The data directory of a node of [`spread_out`], as seen from outside its mounts.
+/// The data directory of a node of [`with_volumes`], as seen from outside its mounts.
 fn data_of(cluster: &TestCluster, node: usize) -> PathBuf {
     cluster.nodes[node]
         .dir
@@ -47,9 +47,9 @@ fn data_of(cluster: &TestCluster, node: usize) -> PathBuf {
 }
 
 /// Nodes 1 and 2 have a link for a data directory, node 3 a mount point; the log of all is on another disk.
-pub fn spread_out(addresses: &Addresses, options: Options) -> TestCluster {
+pub fn with_volumes(addresses: &Addresses, options: Options) -> TestCluster {
     let ips = [0, 1, 2].map(|node| addresses.ip(node));
-    let cluster = TestCluster::housed("places", &ips, options, |i, dir| {
+    let cluster = TestCluster::with_hosts("places", &ips, options, |i, dir| {
         let (fast, mine, data) = (dir.with_file_name("fast"), dir.join("fast"), dir.join("data"));
         for path in [&fast, &mine, &dir.join("disk")] {
             make(path);
@@ -84,9 +84,9 @@ async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
         return;
     }
     let addresses = Addresses::take(3);
-    let mut cluster = spread_out(&addresses, Options::default());
+    let mut cluster = with_volumes(&addresses, Options::default());
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     writer::prepare(&cluster).await;
     let fast = cluster.dir().join("fast");
     let create = format!("CREATE TABLESPACE fast LOCATION '{}'", fast.display());
@@ -102,11 +102,11 @@ async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
     }
     for node in cluster.others(primary) {
         let before = cluster.nodes[node].log().len();
-        let (code, said) = cluster.nodes[node]
+        let (code, output) = cluster.nodes[node]
             .rest
-            .order("POST", "/reinitialize", "{}")
+            .request("POST", "/reinitialize", "{}")
             .await;
-        assert_eq!(code, 200, "{said}");
+        assert_eq!(code, 200, "{output}");
         let line = "copying the data from";
         cluster
             .until(line, 20, async || {
@@ -127,7 +127,7 @@ async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
         .sql("INSERT INTO far VALUES (0)")
         .await
         .unwrap();
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     cluster.await_primary(FAILOVER_S, |i| i != primary).await;
     cluster.nodes[primary].start();
     cluster.await_streaming(primary, RETURN_S).await;
@@ -151,12 +151,12 @@ async fn data_that_is_kept_in_a_mount_point_is_shown_and_survives_a_rejoin() {
         return;
     }
     let addresses = Addresses::take(3);
-    let mut cluster = spread_out(&addresses, Options::calm());
+    let mut cluster = with_volumes(&addresses, Options::long_lease());
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     if primary != 2 {
         cluster.switch_over(primary, 2).await;
-        cluster.await_whole(RETURN_S).await;
+        cluster.await_converged(RETURN_S).await;
     }
     let (kept, rows) = (data_of(&cluster, 2).join("pgsql_tmp.kept-1"), "x".repeat(3 << 20));
     make(&kept);
@@ -177,7 +177,7 @@ async fn data_that_is_kept_in_a_mount_point_is_shown_and_survives_a_rejoin() {
         .sql("CREATE TABLE diverged ()")
         .await
         .unwrap();
-    cluster.nodes[2].kill_whole();
+    cluster.nodes[2].kill_all();
     cluster.await_primary(FAILOVER_S, |i| i != 2).await;
     cluster.nodes[2].start();
     cluster.await_streaming(2, RETURN_S).await;

@@ -18,15 +18,15 @@ async fn stop_externally(cluster: &TestCluster, node: usize) {
 /// SIGTERM: nobody new is let in, and whoever is there may stay for ever, the daemon's own session too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_recovers_from_an_external_smart_shutdown() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     for node in [old, cluster.others(old)[0]] {
         stop_externally(&cluster, node).await;
-        crowd.await_flow(&cluster).await;
-        cluster.await_whole(RETURN_S).await;
+        clients.await_writes(&cluster).await;
+        cluster.await_converged(RETURN_S).await;
     }
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// The outcome must not depend on whether the daemon sees the shutdown in progress, as it does on a busy machine.
@@ -36,9 +36,9 @@ async fn with_patronis_ttl_a_primary_that_is_stopped_externally_restarts_in_plac
         ttl: 30.0,
         ..Options::default()
     };
-    let cluster = TestCluster::grown(3, options).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start(3, options).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     stop_externally(&cluster, old).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, old);
-    assert_eq!(cluster.told(old, "/timeline").await, "1");
+    assert_eq!(cluster.await_converged(RETURN_S).await, old);
+    assert_eq!(cluster.patroni_field(old, "/timeline").await, "1");
 }

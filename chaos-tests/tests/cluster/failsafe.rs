@@ -1,6 +1,6 @@
 //! Failsafe mode: only a witness votes, and it is gone.
 
-use crate::{Clients, FAILOVER_S, FLOW, RETURN_S};
+use crate::{Clients, FAILOVER_S, MIN_WRITES, RETURN_S};
 use matriarch_chaos::Options;
 use matriarch_chaos::{TestCluster, Writer};
 use std::time::Duration;
@@ -13,15 +13,15 @@ async fn failsafe_mode_keeps_the_primary_while_no_voter_is_reachable() {
     let options = Options {
         witness: Some(2),
         only_witness_votes: true,
-        ..Options::calm().with("failsafe_mode: true")
+        ..Options::long_lease().with("failsafe_mode: true")
     };
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     let standby = 1 - primary;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     cluster.nodes[2].freeze_daemon();
     tokio::time::sleep(LONG).await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let active = cluster.nodes[primary]
         .rest
         .patroni("/failsafe_mode_is_active")
@@ -29,14 +29,14 @@ async fn failsafe_mode_keeps_the_primary_while_no_voter_is_reachable() {
     assert_eq!(active.as_deref(), Some("true"));
     // A member that cannot promise might take over as soon as a voter is back: the primary stops.
     cluster.nodes[standby].freeze_daemon();
-    stops(&cluster, primary, &crowd.writer).await;
+    stops(&cluster, primary, &clients.writer).await;
     // Everybody is back: the same primary goes on, or a standby with all that it wrote.
     cluster.nodes[standby].thaw_daemon();
     cluster.nodes[2].thaw_daemon();
-    crowd.await_flow(&cluster).await;
-    cluster.await_whole(RETURN_S).await;
-    let (verdict, _) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    cluster.await_converged(RETURN_S).await;
+    let (verdict, _) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
 }
 
 /// Waits until the primary has stopped and nobody else writes.
@@ -48,5 +48,5 @@ async fn stops(cluster: &TestCluster, primary: usize, writer: &Writer) {
         .await;
     let since = matriarch_base::clock::boot_ns();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(writer.acked_since(since) < FLOW, "somebody writes");
+    assert!(writer.acked_since(since) < MIN_WRITES, "somebody writes");
 }

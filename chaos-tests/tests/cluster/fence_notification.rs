@@ -2,7 +2,7 @@
 
 use crate::certificates::{Authority, RAFT_FILES};
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Options, TestCluster, retried};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, retried};
 
 /// The rule by which the newest primary was made.
 async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
@@ -14,8 +14,8 @@ async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
         .pointer("/events")
         .and_then(|events| events.as_array())
         .cloned();
-    let word = |event: &serde_json::Value| event.pointer("/rule")?.as_str().map(str::to_owned);
-    let rules: Vec<String> = events.unwrap_or_default().iter().filter_map(word).collect();
+    let rule_of = |event: &serde_json::Value| event.pointer("/rule")?.as_str().map(str::to_owned);
+    let rules: Vec<String> = events.unwrap_or_default().iter().filter_map(rule_of).collect();
     // What follows a promotion in the list only records that it came about.
     let decisive = rules.iter().rev().find(|rule| *rule != "promoted");
     decisive
@@ -28,8 +28,8 @@ async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
 const ATTEMPTS: usize = 8;
 
 /// Waits for another primary; whether the guard's word made it, and not the end of the lease.
-async fn moved_by_the_word(cluster: &TestCluster, crowd: &Clients, old: usize) -> bool {
-    crowd.await_flow(cluster).await;
+async fn failed_over_by_notification(cluster: &TestCluster, clients: &Clients, old: usize) -> bool {
+    clients.await_writes(cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert!(
         cluster.nodes[old].postgres.processes().is_empty(),
@@ -42,30 +42,30 @@ async fn moved_by_the_word(cluster: &TestCluster, crowd: &Clients, old: usize) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fence_notification_allows_failover_before_lease_expiry_with_a_frozen_daemon() {
-    let cluster = TestCluster::three().await;
-    let crowd = Clients::gather(&cluster).await;
-    let mut spoken = false;
+    let cluster = TestCluster::start_default().await;
+    let clients = Clients::start(&cluster).await;
+    let mut was_notified = false;
     for attempt in 0..ATTEMPTS {
         if attempt > 0 {
             retried!("the failover waited for the lease");
         }
-        let (old, _) = cluster.await_leader_elsewhere(20).await;
+        let (old, _) = cluster.await_separate_raft_leader(20).await;
         cluster.nodes[old].freeze_daemon();
-        spoken |= moved_by_the_word(&cluster, &crowd, old).await;
+        was_notified |= failed_over_by_notification(&cluster, &clients, old).await;
         // Awake, it still believes for a moment that it holds the epoch; nothing it says moves anything.
         cluster.nodes[old].thaw_daemon();
         cluster.await_streaming(old, RETURN_S).await;
-        crowd.await_flow(&cluster).await;
-        if spoken {
+        clients.await_writes(&cluster).await;
+        if was_notified {
             break;
         }
     }
     assert!(
-        spoken,
+        was_notified,
         "every failover waited for the lease\n{}",
-        cluster.portrait().await
+        cluster.diagnostics().await
     );
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,26 +79,26 @@ async fn fence_notification_uses_the_raft_certificates_after_the_daemon_is_kille
     );
     Authority::new().certify(&cluster, 300);
     cluster.nodes.iter_mut().for_each(matriarch_chaos::Node::start);
-    cluster.await_whole(FORM_S).await;
-    let crowd = Clients::gather(&cluster).await;
-    let mut spoken = false;
+    cluster.await_converged(STARTUP_S).await;
+    let clients = Clients::start(&cluster).await;
+    let mut was_notified = false;
     for attempt in 0..ATTEMPTS {
         if attempt > 0 {
             retried!("the failover waited for the lease");
         }
-        let (old, _) = cluster.await_leader_elsewhere(20).await;
+        let (old, _) = cluster.await_separate_raft_leader(20).await;
         cluster.nodes[old].kill_daemon();
-        spoken |= moved_by_the_word(&cluster, &crowd, old).await;
+        was_notified |= failed_over_by_notification(&cluster, &clients, old).await;
         cluster.nodes[old].start();
         cluster.await_streaming(old, RETURN_S).await;
-        if spoken {
+        if was_notified {
             break;
         }
     }
     assert!(
-        spoken,
+        was_notified,
         "every failover waited for the lease\n{}",
-        cluster.portrait().await
+        cluster.diagnostics().await
     );
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }

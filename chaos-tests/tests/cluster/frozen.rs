@@ -9,12 +9,12 @@ use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 
 /// Clients that wait for their answer however long it takes: each has a commit under way when the machine freezes.
-const PATIENT: i32 = 8;
+const WRITERS: i32 = 8;
 /// On a busy machine a client may see so late what had come for it; without the fence answers would come for ever.
 const LATE_NS: u64 = 1_000_000_000;
 
 /// Commits on one node until the connection breaks; when each answer came.
-async fn patient(node: &Node, number: i32) -> JoinHandle<Vec<u64>> {
+async fn writer_without_timeout(node: &Node, number: i32) -> JoinHandle<Vec<u64>> {
     let (client, connection) = node
         .postgres
         .client_config()
@@ -40,19 +40,19 @@ async fn patient(node: &Node, number: i32) -> JoinHandle<Vec<u64>> {
 /// Freezes the primary's daemon, guard and PostgreSQL together until another writes, and thaws them. Answers the
 /// old primary's acknowledgements after that, in microseconds after the thaw.
 async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
-    let (old, _) = cluster.await_leader_elsewhere(RETURN_S).await;
+    let (old, _) = cluster.await_separate_raft_leader(RETURN_S).await;
     writer::prepare(cluster).await;
-    let crowd = Writer::start(cluster);
-    crowd.await_flow(cluster, 30, 20).await;
+    let writers = Writer::start(cluster);
+    writers.await_writes(cluster, 30, 20).await;
     let mut clients = Vec::new();
-    for number in 0..PATIENT {
-        clients.push(patient(&cluster.nodes[old], number).await);
+    for number in 0..WRITERS {
+        clients.push(writer_without_timeout(&cluster.nodes[old], number).await);
     }
-    crowd.await_flow(cluster, 30, 20).await;
-    let freezer = Freezer::around(&cluster.nodes[old].dir)?;
+    writers.await_writes(cluster, 30, 20).await;
+    let freezer = Freezer::for_node(&cluster.nodes[old].dir)?;
     freezer.freeze();
     let frozen = boot_ns();
-    crowd.await_flow(cluster, 30, FAILOVER_S).await;
+    writers.await_writes(cluster, 30, FAILOVER_S).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     let thawed = freezer.thaw();
     let mut late = Vec::new();
@@ -75,7 +75,7 @@ async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
         );
     }
     late.sort_unstable();
-    crowd.stop().await;
+    writers.stop().await;
     cluster.await_streaming(old, RETURN_S).await;
     Some(late)
 }
@@ -85,7 +85,7 @@ async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_thawed_after_lease_expiry_stops_postgresql_immediately() {
     let freezes = std::env::var("FREEZES").ok().and_then(|text| text.parse().ok());
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let mut thaws = Vec::new();
     for _ in 0..freezes.unwrap_or(1) {
         let Some(late) = freeze_once(&cluster).await else {

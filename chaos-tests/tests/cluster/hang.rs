@@ -1,6 +1,6 @@
 //! PostgreSQL hangs: connections are made and nothing is answered, for longer than `primary_hang_timeout`.
 
-use crate::interrupted_copies::catch_who;
+use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, Verdict, processes};
 use std::time::Duration;
@@ -15,16 +15,16 @@ async fn cluster(mode: Option<&'static str>, hang_s: u64) -> TestCluster {
             format!("primary_hang_timeout: {hang_s}"),
             "fence_after: 5s".to_owned(),
         ],
-        ..Options::calm()
+        ..Options::long_lease()
     };
-    TestCluster::grown(3, options).await
+    TestCluster::start(3, options).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_does_not_answer_is_replaced_and_returns_as_a_standby() {
     let verdict = a_hang(None).await;
     // What its walsenders had not sent when they stood still was acknowledged: asynchronous mode may lose so much.
-    verdict.demand_sound();
+    verdict.assert_consistent();
     eprintln!(
         "{} of {} acknowledged rows lost",
         verdict.lost.len(),
@@ -34,18 +34,18 @@ async fn a_primary_that_does_not_answer_is_replaced_and_returns_as_a_standby() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_quorum_mode_a_primary_that_does_not_answer_is_replaced_and_nothing_is_lost() {
-    a_hang(Some("quorum")).await.demand_nothing_lost();
+    a_hang(Some("quorum")).await.assert_nothing_lost();
 }
 
 async fn a_hang(mode: Option<&'static str>) -> Verdict {
     let cluster = cluster(mode, HANG_S).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let since = matriarch_base::clock::boot_ns();
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} stood still");
     let new = cluster.await_primary(10 * HANG_S + 20, |i| i != old).await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let left: Vec<i32> = frozen
         .into_iter()
         .filter(|pid| processes::is_alive(*pid))
@@ -53,11 +53,11 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     assert!(left.is_empty(), "{left:?} of the hung PostgreSQL live");
     cluster.await_streaming(old, RETURN_S).await;
     assert_eq!(
-        cluster.await_whole(RETURN_S).await,
+        cluster.await_converged(RETURN_S).await,
         new,
         "the primary moved again"
     );
-    let (verdict, writes) = crowd.judge(&cluster).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
     let gap = matriarch_chaos::oracle::gap_s(&writes, since);
     eprintln!("rows stood still for {gap:.2} s");
     assert!(gap < (10 * HANG_S) as f64, "rows stood still for {gap:.2} s");
@@ -74,23 +74,23 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
 async fn a_primary_that_answers_again_in_time_stays() {
     // Ten times as long as it is made to hang.
     let cluster = cluster(None, 10 * HANG_S).await;
-    let (primary, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let (primary, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let frozen = cluster.nodes[primary].postgres.freeze();
     tokio::time::sleep(Duration::from_secs(HANG_S)).await;
     frozen.into_iter().for_each(processes::thaw);
-    crowd.await_flow(&cluster).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    clients.await_writes(&cluster).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     assert_eq!(cluster.nodes[primary].postgres.postmaster_pid(), postmaster);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// Nor is a start a hang: a crash recovery may take as long as it gets on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
-    let options = Options::calm().with("primary_hang_timeout: 1");
-    let cluster = TestCluster::grown(1, options).await;
+    let options = Options::long_lease().with("primary_hang_timeout: 1");
+    let cluster = TestCluster::start(1, options).await;
     let node = &cluster.nodes[0];
     node.postgres.sql("CHECKPOINT").await.unwrap();
     // Recovery reads this file, and blocks on a FIFO of that name until it is caught.
@@ -98,10 +98,10 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     let contents = std::fs::read(&origins).unwrap();
     std::fs::remove_file(&origins).unwrap();
     nix::unistd::mkfifo(&origins, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    matriarch_chaos::cluster::give_to_postgres(&origins);
+    matriarch_chaos::cluster::chown_to_postgres(&origins);
     node.postgres.kill_postmaster();
     let replays = |process: &processes::Process| process.title().contains(": startup");
-    let startup = catch_who(&cluster, 0, "recovery", replays).await;
+    let startup = freeze_matching(&cluster, 0, "recovery", replays).await;
     let (postmaster, logged) = (node.postgres.postmaster_pid(), node.log().len());
     tokio::time::sleep(Duration::from_secs(HANG_S * 2)).await;
     processes::thaw(startup);
@@ -125,20 +125,20 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
         postmaster,
         "another server recovered anew"
     );
-    let said = node.log_since(logged);
-    let refused = said.matches("the database system is starting up").count();
+    let log = node.log_since(logged);
+    let refused = log.matches("the database system is starting up").count();
     assert!(
         refused <= 4,
-        "{refused} attempts at a server that lets nobody in:\n{said}"
+        "{refused} attempts at a server that lets nobody in:\n{log}"
     );
 }
 
 /// The inversion: with the timeout switched off nobody takes a hung primary's place while its lease is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_timeout_a_hung_primary_stays() {
-    let options = Options::calm().with("primary_hang_timeout: 0");
-    let cluster = TestCluster::grown(3, options).await;
-    let (primary, _) = cluster.await_leader_elsewhere(20).await;
+    let options = Options::long_lease().with("primary_hang_timeout: 0");
+    let cluster = TestCluster::start(3, options).await;
+    let (primary, _) = cluster.await_separate_raft_leader(20).await;
     let frozen = cluster.nodes[primary].postgres.freeze();
     tokio::time::sleep(Duration::from_secs(HANG_S * 3)).await;
     let named = cluster.find("who is the primary", 20, async || {
@@ -146,5 +146,5 @@ async fn without_the_timeout_a_hung_primary_stays() {
     });
     assert_eq!(named.await, cluster.nodes[primary].name);
     frozen.into_iter().for_each(processes::thaw);
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
 }

@@ -41,38 +41,38 @@ pub async fn await_condition(cluster: &TestCluster, node: usize, exit: i32, code
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     let mut options = Options::synchronous("quorum");
-    (options.ttl, options.max_connections) = (Options::calm().ttl, 25);
+    (options.ttl, options.max_connections) = (Options::long_lease().ttl, 25);
     options.parameters = vec!["archive_mode: 'on'", "archive_command: 'test ! -e {dir}/broken'"];
     // The faults are to be reported, not repaired.
     options.dcs.push("primary_hang_timeout: 0".to_owned());
-    let mut cluster = TestCluster::grown(3, options).await;
-    let primary = cluster.await_whole(RETURN_S).await;
-    let (asked, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let mut cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let (observer, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);
     let sql = async |text: &str| drop(cluster.nodes[primary].postgres.sql(text).await.unwrap());
     sql("CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE t (id int)").await;
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     let broken = cluster.nodes[primary].dir.join("broken");
     std::fs::write(&broken, "").unwrap();
     sql("INSERT INTO t VALUES (1); SELECT pg_switch_wal()").await;
     sql("ALTER ROLE app SET synchronous_commit = local").await;
     sql("ALTER ROLE replicator PASSWORD 'changed'").await;
-    await_condition(&cluster, asked, 2, Code::ArchiveFailing).await;
+    await_condition(&cluster, observer, 2, Code::ArchiveFailing).await;
     await_status(
         &cluster,
-        asked,
+        observer,
         2,
         "synchronous_commit is set for role app (local)",
     )
     .await;
-    let text = await_condition(&cluster, asked, 2, Code::ReplicationLoginFailed).await;
+    let text = await_condition(&cluster, observer, 2, Code::ReplicationLoginFailed).await;
     assert!(text.contains("password authentication failed"), "{text}");
-    let file = cluster.nodes[asked].file().display().to_string();
+    let file = cluster.nodes[observer].file().display().to_string();
     for command in ["list", "explain"] {
         let (_, text) = matriarch(&["-c", &file, command]).await;
         assert!(text.contains("archive_command fails"), "{command}: {text}");
     }
-    let (_, metrics) = cluster.nodes[asked].rest.get("/metrics").await.unwrap();
+    let (_, metrics) = cluster.nodes[observer].rest.get("/metrics").await.unwrap();
     assert!(
         metrics.contains(r#"code="archive-failing",severity="critical""#),
         "{metrics}"
@@ -84,7 +84,7 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         matriarch_chaos::node_file::PASSWORD
     ))
     .await;
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     let mut client = cluster.nodes[primary].postgres.client_config();
     client.user("app").password("app");
@@ -93,31 +93,31 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     for _ in 0..50 {
         sessions.extend(client.connect(NoTls).await.ok());
     }
-    await_condition(&cluster, asked, 2, Code::ConnectionsExhausted).await;
+    await_condition(&cluster, observer, 2, Code::ConnectionsExhausted).await;
     drop(sessions);
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid().unwrap();
     processes::freeze(postmaster);
-    await_condition(&cluster, asked, 2, Code::ConnectionsFailing).await;
+    await_condition(&cluster, observer, 2, Code::ConnectionsFailing).await;
     processes::thaw(postmaster);
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     sql("ALTER SYSTEM SET default_transaction_read_only = on").await;
     sql("SELECT pg_reload_conf()").await;
-    await_condition(&cluster, asked, 2, Code::ReadOnly).await;
+    await_condition(&cluster, observer, 2, Code::ReadOnly).await;
     sql("ALTER SYSTEM RESET default_transaction_read_only").await;
     sql("SELECT pg_reload_conf()").await;
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     for scope in ["ROLE ALL", "DATABASE postgres"] {
         sql(&format!("ALTER {scope} SET default_transaction_read_only = on")).await;
-        await_condition(&cluster, asked, 2, Code::ReadOnly).await;
+        await_condition(&cluster, observer, 2, Code::ReadOnly).await;
         sql(&format!(
             "BEGIN READ WRITE; ALTER {scope} RESET default_transaction_read_only; COMMIT"
         ))
         .await;
-        await_healthy(&cluster, asked).await;
+        await_healthy(&cluster, observer).await;
     }
 
     // What works now, but would fail at the next start or failover.
@@ -137,16 +137,16 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         (original, &[]),
     ] {
         std::fs::write(odd.file(), text).unwrap();
-        assert_eq!(odd.rest.order("POST", "/reload", "").await.0, 202);
+        assert_eq!(odd.rest.request("POST", "/reload", "").await.0, 202);
         for code in codes {
-            await_condition(&cluster, asked, 2, *code).await;
+            await_condition(&cluster, observer, 2, *code).await;
         }
     }
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     // Commits that wait for a replay which does not come: every daemon and every stream works.
     let pause = async |function: &str| {
-        for standby in [asked, other] {
+        for standby in [observer, other] {
             cluster.nodes[standby]
                 .postgres
                 .sql(&format!("SELECT {function}()"))
@@ -165,12 +165,12 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     let (committed, ()) = tokio::join!(
         writer.batch_execute("SET synchronous_commit = remote_apply; INSERT INTO t VALUES (2)"),
         async {
-            await_condition(&cluster, asked, 2, Code::CommitsBlocked).await;
+            await_condition(&cluster, observer, 2, Code::CommitsBlocked).await;
             pause("pg_wal_replay_resume").await;
         }
     );
     committed.unwrap();
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     // As the hints print it: without the name of the cluster.
     let (code, text) = matriarch(&["-c", &file, "reload", &cluster.nodes[other].name, "--force"]).await;
@@ -181,7 +181,7 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
 
     let library = Preload::build(cluster.dir()).unwrap();
     let clock = Preload::new(library, cluster.dir().join("clock")).unwrap();
-    cluster.nodes[other].kill_whole();
+    cluster.nodes[other].kill_all();
     cluster.nodes[other].environment.extend([
         ("LD_PRELOAD", clock.library().to_owned()),
         ("PRELOAD_DIR", clock.marks().to_owned()),
@@ -192,11 +192,11 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         await_status(&cluster, node, 1, "its clock is 10 min behind").await;
     }
     clock.set_clock(0, 100).unwrap();
-    await_healthy(&cluster, asked).await;
+    await_healthy(&cluster, observer).await;
 
     // The prediction is true: with one machine off, the loss of the primary is an outage.
-    cluster.nodes[other].kill_whole();
-    let text = await_status(&cluster, asked, 1, "[member-unreachable]").await;
+    cluster.nodes[other].kill_all();
+    let text = await_status(&cluster, observer, 1, "[member-unreachable]").await;
     assert!(text.contains("would not be a majority"), "{text}");
     let (_, text) = matriarch(&["-c", &file, "list"]).await;
     assert!(text.contains("| unreachable"), "{text}");
@@ -209,13 +209,17 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     cluster
         .until("reload names the member that it skips", RETURN_S, is_noted)
         .await;
-    let scope = cluster.nodes[asked].rest.patroni("/patroni/scope").await.unwrap();
+    let scope = cluster.nodes[observer]
+        .rest
+        .patroni("/patroni/scope")
+        .await
+        .unwrap();
     let (code, text) = matriarch(&["-c", &file, "version", &scope]).await;
     assert!(code == 1 && text.contains("failed to get version"), "{text}");
-    cluster.nodes[primary].kill_whole();
-    await_condition(&cluster, asked, 2, Code::NoMajority).await;
-    cluster.nodes[asked].kill_whole();
-    assert_eq!(status(&cluster.nodes[asked]).await.0, 3);
+    cluster.nodes[primary].kill_all();
+    await_condition(&cluster, observer, 2, Code::NoMajority).await;
+    cluster.nodes[observer].kill_all();
+    assert_eq!(status(&cluster.nodes[observer]).await.0, 3);
 }
 
 /// Compiles the locale `xx_XX.UTF-8` of one node from the definition of another locale.
@@ -236,10 +240,10 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
         node.environment.push(("LOCPATH", node.dir.join("locales")));
         node.start();
     }
-    let primary = cluster.await_whole(matriarch_chaos::FORM_S).await;
+    let primary = cluster.await_converged(matriarch_chaos::STARTUP_S).await;
     // The name breaks a tie, so the first standby would be elected.
-    let (odd, sound) = (cluster.others(primary)[0], cluster.others(primary)[1]);
-    let mut sources = [(primary, "en_US"), (odd, "da_DK"), (sound, "en_US")].into_iter();
+    let (odd, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let mut sources = [(primary, "en_US"), (odd, "da_DK"), (intact, "en_US")].into_iter();
     if !sources.all(|(node, source)| define_locale(&cluster.nodes[node], source)) {
         matriarch_chaos::skipped!("localedef or the locale sources are not installed");
         return;
@@ -249,21 +253,21 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
     let name = cluster.nodes[odd].name.clone();
     await_status(
         &cluster,
-        sound,
+        intact,
         1,
         &format!("[collation-mismatch] {name}: collation libc xx_XX.UTF-8"),
     )
     .await;
     await_status(
         &cluster,
-        sound,
+        intact,
         1,
-        &format!("commits wait for 1 of: {}\n", cluster.nodes[sound].name),
+        &format!("commits wait for 1 of: {}\n", cluster.nodes[intact].name),
     )
     .await;
     cluster
         .until("the new quorum is confirmed", RETURN_S, async || {
-            cluster.nodes[sound]
+            cluster.nodes[intact]
                 .rest
                 .explain("/sync/settled")
                 .await
@@ -271,18 +275,18 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
                 == Some("true")
         })
         .await;
-    await_status(&cluster, sound, 1, "remains available if any one member fails").await;
+    await_status(&cluster, intact, 1, "remains available if any one member fails").await;
 
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     assert_eq!(
         cluster.await_primary(FAILOVER_S, |node| node != primary).await,
-        sound
+        intact
     );
     cluster.nodes[primary].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 
     // An operator may choose it, as after an update of the operating system.
-    let file = cluster.nodes[sound].file().display().to_string();
+    let file = cluster.nodes[intact].file().display().to_string();
     let (code, text) = matriarch(&["-c", &file, "switchover", "--candidate", &name, "--force"]).await;
     assert!(code != 0 && text.contains("switchover is not possible"), "{text}");
     let (code, text) = matriarch(&["-c", &file, "failover", "--candidate", &name, "--force"]).await;

@@ -2,7 +2,7 @@
 
 use crate::members::matriarch;
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
 use std::path::{Path, PathBuf};
 
 fn copy(from: &Path, to: &Path) {
@@ -56,7 +56,7 @@ async fn await_synchronous(cluster: &TestCluster, primary: usize, standbys: &[us
 async fn await_listed(cluster: &TestCluster, node: usize, text: &str) -> String {
     let file = cluster.nodes[node].file().display().to_string();
     cluster
-        .find(&format!("`list` prints {text:?}"), FORM_S, async || {
+        .find(&format!("`list` prints {text:?}"), STARTUP_S, async || {
             let (_, printed) = matriarch(&["-c", &file, "list"]).await;
             printed.contains(text).then_some(printed)
         })
@@ -65,7 +65,7 @@ async fn await_listed(cluster: &TestCluster, node: usize, text: &str) -> String 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() {
-    let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
     sql(
@@ -76,7 +76,7 @@ async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() 
     .await;
     let survivor = cluster.others(primary)[0];
     cluster.await_streaming(survivor, RETURN_S).await;
-    cluster.nodes.iter_mut().for_each(Node::kill_whole);
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
     let blank = cluster.others(survivor);
     for node in &blank {
         erase(&cluster.nodes[*node]);
@@ -92,9 +92,9 @@ async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() 
         .find_map(|part| part.strip_prefix("matriarch recover "));
     let mut words = vec!["recover", "--force"];
     words.extend(command.unwrap().split(' '));
-    let (done, said) = matriarch(&words).await;
-    assert!(done, "{said}");
-    assert_eq!(cluster.await_whole(FORM_S).await, survivor);
+    let (done, output) = matriarch(&words).await;
+    assert!(done, "{output}");
+    assert_eq!(cluster.await_converged(STARTUP_S).await, survivor);
     for node in 0..3 {
         assert_eq!(sql(&cluster, node, "SELECT count(*) FROM t").await, "1000");
     }
@@ -108,8 +108,8 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
                 .to_owned(),
         ..Options::synchronous("quorum")
     };
-    let mut cluster = TestCluster::grown(3, options).await;
-    let (primary, leader) = cluster.await_leader_elsewhere(FAILOVER_S).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let (primary, leader) = cluster.await_separate_raft_leader(FAILOVER_S).await;
     let survivor = 3 - primary - leader;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
     sql(
@@ -127,7 +127,7 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
         cluster.nodes[primary].name, node.name
     );
     tokio::select! {
-        answer = node.rest.order("POST", "/switchover", &body) => panic!("{answer:?}"),
+        answer = node.rest.request("POST", "/switchover", &body) => panic!("{answer:?}"),
         () = cluster.until("the election", FAILOVER_S, async || elected.exists()) => {}
     }
     for node in [leader, primary] {
@@ -139,7 +139,7 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
             .contains("database system is ready to accept connections")
     };
     cluster.until("the promotion", FAILOVER_S, is_promoted).await;
-    cluster.nodes.iter_mut().for_each(Node::kill_whole);
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
 
     recover_and_rejoin(&mut cluster, survivor).await;
 }
@@ -147,24 +147,24 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
 /// Recovers a stopped cluster from `survivor`, and checks that all nodes then have its 1,000 rows. Returns the command's output.
 async fn recover_and_rejoin(cluster: &mut TestCluster, survivor: usize) -> String {
     let file = cluster.nodes[survivor].file().display().to_string();
-    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
-    assert!(done, "{said}");
+    let (done, output) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    assert!(done, "{output}");
     cluster.nodes[survivor].start();
     cluster.await_primary(FAILOVER_S, |node| node == survivor).await;
     for node in cluster.others(survivor) {
         cluster.nodes[node].wipe_raft();
         cluster.nodes[node].start();
     }
-    assert_eq!(cluster.await_whole(FORM_S).await, survivor);
+    assert_eq!(cluster.await_converged(STARTUP_S).await, survivor);
     for node in 0..3 {
         assert_eq!(sql(cluster, node, "SELECT count(*) FROM t").await, "1000");
     }
-    said
+    output
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_survivor_that_missed_a_failover_begins_an_unused_timeline() {
-    let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
     let survivor = cluster.await_primary(FAILOVER_S, |_| true).await;
     sql(
         &cluster,
@@ -175,7 +175,7 @@ async fn a_survivor_that_missed_a_failover_begins_an_unused_timeline() {
     let wal_file = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)";
     for knows_of_failover in [false, true] {
         await_synchronous(&cluster, survivor, &cluster.others(survivor)).await;
-        cluster.nodes[survivor].kill_whole();
+        cluster.nodes[survivor].kill_all();
         let lost = cluster.await_primary(FAILOVER_S, |node| node != survivor).await;
         sql(&cluster, lost, "INSERT INTO t VALUES (0)").await;
         let abandoned = sql(&cluster, lost, wal_file).await;
@@ -184,23 +184,27 @@ async fn a_survivor_that_missed_a_failover_begins_an_unused_timeline() {
             copy(&data, &data.with_extension("snapshot"));
             cluster.nodes[survivor].start();
             cluster.await_streaming(survivor, RETURN_S).await;
-            cluster.nodes[survivor].kill_whole();
+            cluster.nodes[survivor].kill_all();
             std::fs::remove_dir_all(&data).unwrap();
             std::fs::rename(data.with_extension("snapshot"), &data).unwrap();
         }
         for node in cluster.others(survivor) {
-            cluster.nodes[node].kill_whole();
+            cluster.nodes[node].kill_all();
         }
-        let said = recover_and_rejoin(&mut cluster, survivor).await;
-        assert_eq!(said.contains("lacks all commits"), knows_of_failover, "{said}");
+        let output = recover_and_rejoin(&mut cluster, survivor).await;
+        assert_eq!(
+            output.contains("lacks all commits"),
+            knows_of_failover,
+            "{output}"
+        );
         assert!(sql(&cluster, survivor, wal_file).await > abandoned);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_works() {
-    let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
-    let (primary, leader) = cluster.await_leader_elsewhere(FAILOVER_S).await;
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let (primary, leader) = cluster.await_separate_raft_leader(FAILOVER_S).await;
     let reverted = 3 - primary - leader;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
     let identity = async |node: &Node| {
@@ -209,7 +213,7 @@ async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_wor
         (node.rest.explain("/raft/id").await, ledger["incarnation"].clone())
     };
     let before = identity(&cluster.nodes[reverted]).await;
-    cluster.nodes[reverted].kill_whole();
+    cluster.nodes[reverted].kill_all();
     let dirs = disk(&cluster.nodes[reverted]);
     dirs.iter()
         .for_each(|dir| copy(dir, &dir.with_extension("snapshot")));
@@ -220,7 +224,7 @@ async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_wor
         assert_eq!(
             cluster.nodes[primary]
                 .rest
-                .order("PATCH", "/config", &patch)
+                .request("PATCH", "/config", &patch)
                 .await
                 .0,
             200
@@ -232,9 +236,9 @@ async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_wor
         "CREATE TABLE t AS SELECT generate_series(1, 1000)",
     )
     .await;
-    assert!(cluster.latest(reverted, "/config").await.contains("7MB"));
+    assert!(cluster.get_latest(reverted, "/config").await.contains("7MB"));
 
-    cluster.nodes[reverted].kill_whole();
+    cluster.nodes[reverted].kill_all();
     erase(&cluster.nodes[reverted]);
     dirs.iter()
         .for_each(|dir| copy(&dir.with_extension("snapshot"), dir));
@@ -256,7 +260,7 @@ async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_wor
         .await;
     cluster.await_streaming(reverted, RETURN_S).await;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != primary).await;
     assert_eq!(sql(&cluster, new, "SELECT count(*) FROM t").await, "1000");
 }
@@ -265,11 +269,11 @@ async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_wor
 async fn a_clone_that_streams_under_a_members_name_is_reported_and_no_commit_is_lost() {
     // Stalled standbys stay synchronous, so only the detection of the clone protects the commit.
     let options = Options::synchronous("quorum").with("synchronous_standby_timeout: 120s");
-    let mut cluster = TestCluster::grown(3, options).await;
-    let (primary, other) = cluster.await_leader_elsewhere(FAILOVER_S).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let (primary, other) = cluster.await_separate_raft_leader(FAILOVER_S).await;
     let cloned = 3 - primary - other;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
-    cluster.nodes[cloned].kill_whole();
+    cluster.nodes[cloned].kill_all();
     let clone = cluster.dir().join("clone");
     copy(&cluster.nodes[cloned].data_dir(), &clone);
     cluster.nodes[cloned].start();
@@ -293,7 +297,7 @@ async fn a_clone_that_streams_under_a_members_name_is_reported_and_no_commit_is_
         "CREATE TABLE t AS SELECT generate_series(1, 1000)",
     )
     .await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     cluster.nodes[cloned].postgres.discard_receiver(receiver);
     assert_eq!(cluster.await_primary(FAILOVER_S, |i| i != primary).await, other);
     assert_eq!(sql(&cluster, other, "SELECT count(*) FROM t").await, "1000");

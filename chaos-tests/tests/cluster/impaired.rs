@@ -11,27 +11,27 @@ use matriarch_core::cluster::Code;
 async fn an_operators_failover_needs_nothing_from_a_primary_whose_disk_hangs() {
     for (options, flags) in [
         (Options::synchronous("quorum"), ""),
-        (Options::calm(), " --accept-data-loss"),
+        (Options::long_lease(), " --accept-data-loss"),
     ] {
         let Some(mut cluster) = with_disks(options.with("primary_hang_timeout: 0")).await else {
             return;
         };
         cluster.nodes.iter_mut().for_each(Node::start);
-        let old = cluster.await_whole(RETURN_S).await;
-        let (new, clients) = (cluster.others(old)[0], Clients::gather(&cluster).await);
+        let old = cluster.await_converged(RETURN_S).await;
+        let (new, clients) = (cluster.others(old)[0], Clients::start(&cluster).await);
         let stall = cluster.disks[old].stall();
         await_condition(&cluster, new, 2, Code::DiskFailing).await;
         let name = &cluster.nodes[new].name;
         let line = format!("failover --candidate {name} --force{flags}");
         cluster.nodes[new].command(&line).await;
         cluster.await_primary(FAILOVER_S, |node| node == new).await;
-        clients.await_flow(&cluster).await;
+        clients.await_writes(&cluster).await;
         drop(stall);
         cluster.await_streaming(old, RETURN_S).await;
-        let verdict = clients.judge(&cluster).await.0;
+        let verdict = clients.verify(&cluster).await.0;
         match cluster.options.synchronous_mode {
-            Some(_) => verdict.demand_nothing_lost(),
-            None => verdict.demand_sound(),
+            Some(_) => verdict.assert_nothing_lost(),
+            None => verdict.assert_consistent(),
         }
     }
 }
@@ -47,8 +47,8 @@ async fn errors_of_an_idle_raft_disk_are_reported_and_end_the_failure_tolerance(
             .replace("/raft\n", "/disk/raft\n")
     });
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.await_whole(RETURN_S).await;
-    let (primary, leader) = cluster.await_leader_elsewhere(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
+    let (primary, leader) = cluster.await_separate_raft_leader(RETURN_S).await;
     cluster.disks[3 - primary - leader].fail();
     let text = await_condition(&cluster, leader, 1, Code::NoFailureTolerance).await;
     assert!(!text.contains("remains available"), "{text}");
@@ -58,11 +58,11 @@ async fn errors_of_an_idle_raft_disk_are_reported_and_end_the_failure_tolerance(
 /// A new name needs a new connection, on which PostgreSQL sends the whole segment again. On a slow link that looks like the next stall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_keeps_its_name_when_it_leaves_and_joins_the_quorum() {
-    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let (standby, clients) = (
         &cluster.nodes[cluster.others(primary)[0]],
-        Clients::gather(&cluster).await,
+        Clients::start(&cluster).await,
     );
     let is_listed = async || {
         cluster
@@ -78,46 +78,46 @@ async fn a_standby_keeps_its_name_when_it_leaves_and_joins_the_quorum() {
     cluster.until("its return", RETURN_S, is_listed).await;
     let log = standby.log_since(logged);
     assert!(!log.contains("\"primary_conninfo\" changed"), "{log}");
-    clients.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_missed_two_promotions_within_one_segment_streams_without_a_clone() {
-    let mut options = Options::calm();
+    let mut options = Options::long_lease();
     options.parameters = vec!["archive_mode: 'on'", "archive_command: 'true'"];
-    let mut cluster = TestCluster::grown(3, options).await;
-    let mut primary = cluster.await_whole(RETURN_S).await;
-    let away = cluster.others(primary)[0];
-    let before = inode(&cluster.nodes[away]);
+    let mut cluster = TestCluster::start(3, options).await;
+    let mut primary = cluster.await_converged(RETURN_S).await;
+    let absent = cluster.others(primary)[0];
+    let before = inode(&cluster.nodes[absent]);
     // Its daemon keeps its vote, while its server misses the promotions.
     cluster.configure(primary, r#"{"primary_hang_timeout": 0}"#).await;
-    let frozen = cluster.nodes[away].postgres.freeze();
+    let frozen = cluster.nodes[absent].postgres.freeze();
     for _ in 0..2 {
-        let next = 3 - primary - away;
+        let next = 3 - primary - absent;
         cluster.await_streaming(next, RETURN_S).await;
         // The fork is then inside a segment, and the former primary follows without a clone, which would begin a new one.
         let end = cluster.sql("CHECKPOINT; SELECT pg_current_wal_flush_lsn()").await;
         let has_all = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
         let has_all = async || cluster.nodes[next].postgres.sql(&has_all).await.as_deref() == Ok("t");
         cluster.until("the replay of all WAL", RETURN_S, has_all).await;
-        cluster.nodes[primary].kill_whole();
+        cluster.nodes[primary].kill_all();
         cluster.await_primary(FAILOVER_S, |node| node == next).await;
         cluster.nodes[std::mem::replace(&mut primary, next)].start();
     }
     let partial = "SELECT count(*) FROM pg_ls_waldir() WHERE name LIKE '00000002%.partial'";
     assert_eq!(cluster.sql(partial).await, "1");
-    cluster.nodes[away].kill_whole();
+    cluster.nodes[absent].kill_all();
     frozen.into_iter().for_each(processes::thaw);
-    cluster.nodes[away].start();
-    cluster.await_streaming(away, RETURN_S).await;
-    assert_eq!(inode(&cluster.nodes[away]), before, "it was cloned");
+    cluster.nodes[absent].start();
+    cluster.await_streaming(absent, RETURN_S).await;
+    assert_eq!(inode(&cluster.nodes[absent]), before, "it was cloned");
 }
 
 /// `VACUUM FULL` takes these locks, and the standbys replay them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_on_shared_catalogs_stops_no_server() {
-    let cluster = TestCluster::grown(3, Options::synchronous("quorum").with("primary_hang_timeout: 2")).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, Options::synchronous("quorum").with("primary_hang_timeout: 2")).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let postmasters = || Vec::from_iter(cluster.nodes.iter().map(|node| node.postgres.postmaster_pid()));
     let before = postmasters();
     let config = cluster.nodes[primary].postgres.client_config();
@@ -130,11 +130,11 @@ async fn a_lock_on_shared_catalogs_stops_no_server() {
     assert!(
         cluster.nodes[primary].rest.is_primary().await,
         "{}",
-        cluster.portrait().await
+        cluster.diagnostics().await
     );
     client.batch_execute("COMMIT").await.unwrap();
     assert_eq!(
-        (cluster.await_whole(RETURN_S).await, postmasters()),
+        (cluster.await_converged(RETURN_S).await, postmasters()),
         (primary, before)
     );
 }
@@ -146,9 +146,9 @@ async fn a_primary_is_replaced_if_only_its_data_volume_hangs_while_its_wal_advan
         return;
     };
     cluster.nodes.iter_mut().for_each(Node::start);
-    let old = cluster.await_whole(RETURN_S).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let moved = cluster.others(old)[0];
-    cluster.nodes[moved].kill_whole();
+    cluster.nodes[moved].kill_all();
     let (wal, elsewhere) = (
         cluster.nodes[moved].data_dir().join("pg_wal"),
         cluster.nodes[moved].dir.join("wal"),
@@ -162,9 +162,9 @@ async fn a_primary_is_replaced_if_only_its_data_volume_hangs_while_its_wal_advan
     );
     std::os::unix::fs::symlink(&elsewhere, &wal).unwrap();
     cluster.nodes[moved].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster.switch_over(old, moved).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     let config = cluster.nodes[moved].postgres.client_config();
     let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
@@ -181,9 +181,9 @@ async fn a_primary_is_replaced_if_only_its_data_volume_hangs_while_its_wal_advan
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspended_wal_senders_do_not_end_the_redundancy() {
-    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
-    let primary = cluster.await_whole(RETURN_S).await;
-    let clients = Clients::gather(&cluster).await;
+    let cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let clients = Clients::start(&cluster).await;
     let is_complete = "SELECT count(*) = 2 FROM pg_stat_replication WHERE sync_state = 'quorum'";
     cluster
         .until("a quorum of both standbys", RETURN_S, async || {
@@ -195,24 +195,24 @@ async fn suspended_wal_senders_do_not_end_the_redundancy() {
             processes::freeze(process.pid);
         }
     }
-    clients.await_flow(&cluster).await;
-    let verdict = clients.judge(&cluster).await.0;
+    clients.await_writes(&cluster).await;
+    let verdict = clients.verify(&cluster).await.0;
     for standby in cluster.others(primary) {
         cluster.await_streaming(standby, RETURN_S).await;
     }
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
-    verdict.demand_nothing_lost();
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    verdict.assert_nothing_lost();
 }
 
 /// Nothing has been sent to the standbys since the disk began to hang, so a failover would lose every commit since then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
     const COMMIT: &str = "SET synchronous_commit = off; SELECT pg_logical_emit_message(true, 'test', '')";
-    let Some(mut cluster) = with_disks(Options::calm().with("primary_hang_timeout: 3")).await else {
+    let Some(mut cluster) = with_disks(Options::long_lease().with("primary_hang_timeout: 3")).await else {
         return;
     };
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let (server, other) = (&cluster.nodes[primary].postgres, cluster.others(primary)[0]);
     server.sql(COMMIT).await.unwrap();
     let _stall = cluster.disks[primary].stall();

@@ -2,16 +2,16 @@
 
 use crate::matriarch;
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::{Options, TestCluster, plain};
 
 /// Before version 15, libpq ignores subject alternative names of the type iPAddress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ip_address_is_verified_by_every_installed_libpq() {
     let cluster = TestCluster::new(1, Options::default());
-    let (node, made) = (&cluster.nodes[0], cluster.dir().join("made"));
+    let (node, created) = (&cluster.nodes[0], cluster.dir().join("made"));
     let ip = node.ip.to_string();
-    let (code, text) = matriarch(&["init", "-o", made.to_str().unwrap(), &ip]).await;
+    let (code, text) = matriarch(&["init", "-o", created.to_str().unwrap(), &ip]).await;
     assert_eq!(code, 0, "{text}");
     let data = node.data_dir();
     plain::initdb(&data);
@@ -20,8 +20,8 @@ async fn an_ip_address_is_verified_by_every_installed_libpq() {
         ("node.key", "server.key"),
         ("ca.crt", "ca.crt"),
     ] {
-        std::fs::copy(made.join("node1").join(from), data.join(to)).unwrap();
-        give_to_postgres(&data.join(to));
+        std::fs::copy(created.join("node1").join(from), data.join(to)).unwrap();
+        chown_to_postgres(&data.join(to));
     }
     std::fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.0/8 trust\n").unwrap();
     plain::start(

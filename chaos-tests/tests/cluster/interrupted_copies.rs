@@ -1,15 +1,15 @@
 //! Copies and rewinds that are interrupted: what they leave behind must never start, and never block.
 
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Options, TestCluster, processes, writer};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, processes, writer};
 use nix::sys::signal::Signal;
 
-async fn catch(cluster: &TestCluster, node: usize, program: &str) -> i32 {
-    catch_who(cluster, node, program, |process| process.program() == program).await
+async fn freeze_program(cluster: &TestCluster, node: usize, program: &str) -> i32 {
+    freeze_matching(cluster, node, program, |process| process.program() == program).await
 }
 
 /// Looks for a process of a node without pause, since it may live for a moment only, and freezes it.
-pub(crate) async fn catch_who(
+pub(crate) async fn freeze_matching(
     cluster: &TestCluster,
     node: usize,
     what: &str,
@@ -29,7 +29,7 @@ pub(crate) async fn catch_who(
         assert!(
             matriarch_base::clock::boot_ns() < deadline,
             "no {what} was seen\n{}",
-            cluster.portrait().await
+            cluster.diagnostics().await
         );
         tokio::task::yield_now().await;
     }
@@ -44,9 +44,9 @@ async fn two_of_three() -> (TestCluster, usize) {
     let mut cluster = TestCluster::new(3, options);
     cluster.nodes[0].start();
     cluster.nodes[1].start();
-    cluster.begin_without(2).await;
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
-    cluster.await_streaming(1 - primary, FORM_S).await;
+    cluster.bootstrap_without(2).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
+    cluster.await_streaming(1 - primary, STARTUP_S).await;
     writer::prepare(&cluster).await;
     cluster.nodes[primary]
         .postgres
@@ -54,7 +54,7 @@ async fn two_of_three() -> (TestCluster, usize) {
         .await
         .unwrap();
     // Whoever lacks more than `maximum_lag_on_failover` is not promoted.
-    cluster.await_streaming(1 - primary, FORM_S).await;
+    cluster.await_streaming(1 - primary, STARTUP_S).await;
     (cluster, primary)
 }
 
@@ -63,8 +63,8 @@ async fn a_node_killed_during_its_base_backup_starts_over() {
     let (mut cluster, _) = two_of_three().await;
     for _ in 0..3 {
         cluster.nodes[2].start();
-        catch(&cluster, 2, "pg_basebackup").await;
-        cluster.nodes[2].kill_whole();
+        freeze_program(&cluster, 2, "pg_basebackup").await;
+        cluster.nodes[2].kill_all();
         assert!(cluster.nodes[2].postgres.processes().is_empty());
     }
     cluster.nodes[2].start();
@@ -81,7 +81,7 @@ async fn a_node_killed_during_its_base_backup_starts_over() {
 async fn a_base_backup_orphaned_by_a_killed_daemon_does_not_disturb_the_next_one() {
     let (mut cluster, _) = two_of_three().await;
     cluster.nodes[2].start();
-    let tool = catch(&cluster, 2, "pg_basebackup").await;
+    let tool = freeze_program(&cluster, 2, "pg_basebackup").await;
     cluster.nodes[2].kill_daemon();
     cluster.nodes[2].start();
     // The old one wakes up beside the new daemon's, if that has not ended it already.
@@ -107,7 +107,7 @@ async fn a_base_backup_orphaned_by_a_killed_daemon_does_not_disturb_the_next_one
 async fn the_source_of_a_base_backup_dies_and_the_node_finds_another() {
     let (mut cluster, primary) = two_of_three().await;
     cluster.nodes[2].start();
-    let tool = catch(&cluster, 2, "pg_basebackup").await;
+    let tool = freeze_program(&cluster, 2, "pg_basebackup").await;
     // The newcomer must be a voter: until then the primary is one of the two that are a majority.
     cluster
         .until("the newcomer among the voters", 20, async || {
@@ -115,7 +115,7 @@ async fn the_source_of_a_base_backup_dies_and_the_node_finds_another() {
             voters.is_some_and(|all| all.contains_key("node3"))
         })
         .await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     if processes::is_alive(tool) {
         processes::thaw(tool);
     }
@@ -127,7 +127,7 @@ async fn the_source_of_a_base_backup_dies_and_the_node_finds_another() {
 async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
     // The leader may or may not have heard of the rows that only the lost primary has.
     let options = Options::default().with("maximum_lag_on_failover: 1073741824");
-    let mut cluster = TestCluster::grown(3, options).await;
+    let mut cluster = TestCluster::start(3, options).await;
     let old = cluster.await_primary(20, |_| true).await;
     writer::prepare(&cluster).await;
     for node in cluster.others(old) {
@@ -138,19 +138,19 @@ async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
         .sql("INSERT INTO judge SELECT -1, n FROM generate_series(1, 400000) AS n")
         .await
         .unwrap();
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     cluster.nodes[old].start();
-    catch(&cluster, old, "pg_rewind").await;
-    cluster.nodes[old].kill_whole();
+    freeze_program(&cluster, old, "pg_rewind").await;
+    cluster.nodes[old].kill_all();
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;
-    let ghosts = cluster.nodes[old]
+    let diverged_rows = cluster.nodes[old]
         .postgres
         .sql("SELECT count(*) FROM judge WHERE writer = -1")
         .await
         .unwrap();
-    assert_eq!(ghosts, "0", "rows of the dead timeline are still there");
+    assert_eq!(diverged_rows, "0", "rows of the dead timeline are still there");
     cluster.nodes[old]
         .postgres
         .sql("SELECT count(*) FROM pg_class")

@@ -31,9 +31,9 @@ pub(crate) async fn lock_out(cluster: &TestCluster, node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_works_while_postgresql_refuses_new_logins() {
-    let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     for node in &cluster.nodes {
         lock_out(&cluster, node).await;
     }
@@ -44,8 +44,8 @@ async fn failover_works_while_postgresql_refuses_new_logins() {
         .unwrap_or_default()
         .1;
     assert!(explained.contains("could not log in to the local"), "{explained}");
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    crowd.await_flow(&cluster).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }

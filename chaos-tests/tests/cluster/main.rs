@@ -58,7 +58,7 @@ mod standby_cluster;
 mod subscriber;
 mod switchover;
 mod synchronous;
-mod unknown;
+mod unreadable_settings;
 mod update;
 mod upgrade;
 mod upgrade_schemas;
@@ -67,7 +67,7 @@ mod wal_gone;
 mod wal_loss;
 mod watchdog;
 
-use matriarch_chaos::clients::{Clients, FAILOVER_S, FLOW};
+use matriarch_chaos::clients::{Clients, FAILOVER_S, MIN_WRITES};
 use matriarch_chaos::node::matriarch;
 
 /// Thirty times what a node that returns may take to stream again (3 s): a disk that is busy with other work lets it wait.

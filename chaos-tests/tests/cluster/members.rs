@@ -2,15 +2,15 @@
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes, writer};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, processes, writer};
 use std::process::{Command, Stdio};
 
 /// The first three know each other, whoever comes later only the first: that is how an operator adds one.
-fn laid_out(count: usize) -> TestCluster {
-    laid_out_with(count, Options::default())
+fn new_cluster(count: usize) -> TestCluster {
+    new_cluster_with(count, Options::default())
 }
 
-pub(crate) fn laid_out_with(count: usize, options: Options) -> TestCluster {
+pub(crate) fn new_cluster_with(count: usize, options: Options) -> TestCluster {
     let cluster = TestCluster::new(count, options);
     let address = |node: usize| {
         let (ip, port) = cluster.nodes[node].peer_addr();
@@ -49,8 +49,8 @@ pub(crate) async fn matriarch(words: &[&str]) -> (bool, String) {
     let output = tokio::task::spawn_blocking(move || command.output().unwrap())
         .await
         .unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8(said).unwrap())
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8(printed).unwrap())
 }
 
 /// `matriarch member ...` on the machine of this node.
@@ -83,38 +83,38 @@ async fn voters(cluster: &TestCluster, at: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_again() {
-    let mut cluster = laid_out(5);
+    let mut cluster = new_cluster(5);
     (0..3).for_each(|node| cluster.nodes[node].start());
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
     writer::prepare(&cluster).await;
     cluster.nodes[3].start();
-    cluster.await_streaming(3, FORM_S).await;
+    cluster.await_streaming(3, STARTUP_S).await;
     await_vote(&cluster, primary, "node4", "learner").await;
     cluster.nodes[4].start();
-    cluster.await_streaming(4, FORM_S).await;
+    cluster.await_streaming(4, STARTUP_S).await;
     cluster
         .until("five voters", 20, async || voters(&cluster, primary).await == 5)
         .await;
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes[primary].kill_whole();
-    crowd.await_flow(&cluster).await;
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes[primary].kill_all();
+    clients.await_writes(&cluster).await;
     cluster.nodes[primary].start();
     cluster.await_streaming(primary, RETURN_S).await;
 
     let now = cluster.await_primary(FAILOVER_S, |_| true).await;
     let gone = if now == 4 { 3 } else { 4 };
     let (name, own) = (cluster.nodes[gone].name.clone(), cluster.nodes[now].name.clone());
-    let (done, said) = member(&cluster.nodes[gone], &format!("remove {own} --force")).await;
+    let (done, printed) = member(&cluster.nodes[gone], &format!("remove {own} --force")).await;
     assert!(
-        !done && said.contains(&format!("cannot remove {own}: it is the primary")),
-        "{said}"
+        !done && printed.contains(&format!("cannot remove {own}: it is the primary")),
+        "{printed}"
     );
-    let (done, said) = member(&cluster.nodes[now], &format!("remove {name} --force")).await;
+    let (done, printed) = member(&cluster.nodes[now], &format!("remove {name} --force")).await;
     assert!(
-        done && said.contains(&format!("`matriarch member add {name}`")),
-        "{said}"
+        done && printed.contains(&format!("`matriarch member add {name}`")),
+        "{printed}"
     );
-    is_taken_out(&mut cluster, now, gone).await;
+    assert_removal(&mut cluster, now, gone).await;
     // A service manager starts it again: it is refused, answers so, and starts no PostgreSQL.
     cluster.nodes[gone].start();
     cluster
@@ -128,14 +128,14 @@ async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_ag
     assert_eq!(cluster.nodes[gone].postgres.postmaster_pid(), None);
     let (_, table) = member(&cluster.nodes[now], "list").await;
     assert!(table.contains(&format!(" Removed: {name} (")), "{table}");
-    let_in(&cluster, now, gone).await;
-    cluster.await_streaming(gone, FORM_S).await;
-    let (verdict, _) = crowd.judge(&cluster).await;
-    verdict.demand_sound();
+    add_member(&cluster, now, gone).await;
+    cluster.await_streaming(gone, STARTUP_S).await;
+    let (verdict, _) = clients.verify(&cluster).await;
+    verdict.assert_consistent();
 }
 
 /// Its vote, its slot, its PostgreSQL and its daemon go; the primary notices nothing.
-async fn is_taken_out(cluster: &mut TestCluster, primary: usize, gone: usize) {
+async fn assert_removal(cluster: &mut TestCluster, primary: usize, gone: usize) {
     let name = cluster.nodes[gone].name.clone();
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     cluster
@@ -164,11 +164,11 @@ async fn is_taken_out(cluster: &mut TestCluster, primary: usize, gone: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_restarts() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(30).await;
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(30).await;
     let gone = cluster.others(primary)[0];
     cluster.nodes[gone].kill_daemon();
-    take_out(&cluster, primary, gone).await;
+    remove_member(&cluster, primary, gone).await;
     assert!(
         cluster.nodes[gone].postgres.postmaster_pid().is_some(),
         "nobody told its guard"
@@ -180,14 +180,14 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
         })
         .await;
     cluster.nodes[gone].reap();
-    let_in(&cluster, primary, gone).await;
+    add_member(&cluster, primary, gone).await;
     cluster.nodes[gone].start();
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
 
     // One that knows nothing of all that has to learn that it is another voter now.
-    cluster.nodes[gone].kill_whole();
-    take_out(&cluster, primary, gone).await;
-    let_in(&cluster, primary, gone).await;
+    cluster.nodes[gone].kill_all();
+    remove_member(&cluster, primary, gone).await;
+    add_member(&cluster, primary, gone).await;
     cluster.nodes[gone].start();
     cluster
         .until("the end of everything it ran", 30, async || {
@@ -197,14 +197,14 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
     cluster.nodes[gone].reap();
     assert!(cluster.nodes[gone].log().contains("later readmitted"));
     cluster.nodes[gone].start();
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     cluster
         .until("three voters", 30, async || voters(&cluster, primary).await == 3)
         .await;
 }
 
 /// Whoever leads Raft may have died a moment ago, so it is asked more than once.
-async fn take_out(cluster: &TestCluster, primary: usize, gone: usize) {
+async fn remove_member(cluster: &TestCluster, primary: usize, gone: usize) {
     let words = format!("remove {} --force", cluster.nodes[gone].name);
     let name = &cluster.nodes[gone].name;
     cluster
@@ -226,41 +226,41 @@ async fn take_out(cluster: &TestCluster, primary: usize, gone: usize) {
         .await;
 }
 
-async fn let_in(cluster: &TestCluster, primary: usize, gone: usize) {
+async fn add_member(cluster: &TestCluster, primary: usize, gone: usize) {
     let words = format!("add {}", cluster.nodes[gone].name);
-    let (done, said) = member(&cluster.nodes[primary], &words).await;
-    assert!(done, "{said}");
+    let (done, printed) = member(&cluster.nodes[primary], &words).await;
+    assert!(done, "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_peer_address_is_a_replica_without_a_vote() {
-    let mut cluster = laid_out(4);
+    let mut cluster = new_cluster(4);
     rewrite(&cluster.nodes[3], "self_addr:", "");
     cluster.nodes[..3].iter_mut().for_each(Node::start);
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
     // Earlier it might have created the database cluster itself.
     cluster.nodes[3].start();
     writer::prepare(&cluster).await;
-    cluster.await_streaming(3, FORM_S).await;
+    cluster.await_streaming(3, STARTUP_S).await;
     await_vote(&cluster, primary, "node4", "none").await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     let primary = {
         let now = cluster.await_primary(FAILOVER_S, |i| i != primary).await;
         cluster.nodes[primary].start();
         now
     };
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     // It goes on asking: its PostgreSQL is stopped when it is taken out, and started when it is let in.
     let gone = if primary == 3 { 0 } else { 3 };
     let name = cluster.nodes[gone].name.clone();
-    let (done, said) = member(&cluster.nodes[primary], &format!("remove {name} --force")).await;
-    assert!(done, "{said}");
+    let (done, printed) = member(&cluster.nodes[primary], &format!("remove {name} --force")).await;
+    assert!(done, "{printed}");
     cluster
         .until("the end of its PostgreSQL", 30, async || {
             cluster.nodes[gone].postgres.processes().is_empty()
         })
         .await;
-    let_in(&cluster, primary, gone).await;
+    add_member(&cluster, primary, gone).await;
     if gone != 3 {
         cluster
             .until("the end of its daemon", 30, async || {
@@ -270,13 +270,13 @@ async fn a_node_without_a_peer_address_is_a_replica_without_a_vote() {
         cluster.nodes[gone].reap();
         cluster.nodes[gone].start();
     }
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_members() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(30).await;
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(30).await;
     writer::prepare(&cluster).await;
     let survivor = (primary + 1) % 3;
     cluster.nodes[primary]
@@ -288,35 +288,41 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     // Nothing can happen between these: the third has no say, and the last is alone.
     let third = 3 - primary - survivor;
     for node in [third, primary, survivor] {
-        cluster.nodes[node].kill_whole();
+        cluster.nodes[node].kill_all();
     }
     let file = cluster.nodes[survivor].file().display().to_string();
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}tags: {{nofailover: true}}\n")).unwrap();
-    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
-    assert!(!done && said.contains("forbid its promotion"), "{said}");
+    let (done, printed) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(!done && printed.contains("forbid its promotion"), "{printed}");
     let delayed = "\npostgresql:\n  recovery_conf: {recovery_min_apply_delay: 1h}\n";
     std::fs::write(&file, text.replace("\npostgresql:\n", delayed)).unwrap();
-    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
-    assert!(!done && said.contains("would delay the promotion"), "{said}");
+    let (done, printed) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(
+        !done && printed.contains("would delay the promotion"),
+        "{printed}"
+    );
     std::fs::write(&file, text).unwrap();
     let data = cluster.nodes[survivor].data_dir();
     std::fs::rename(&data, data.with_extension("unmounted")).unwrap();
-    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
-    assert!(!done && said.contains("is missing or empty"), "{said}");
+    let (done, printed) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    assert!(!done && printed.contains("is missing or empty"), "{printed}");
     std::fs::rename(data.with_extension("unmounted"), &data).unwrap();
-    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
-    assert!(!done && said.contains("use --accept-data-loss"), "{said}");
-    let (done, said) = matriarch(&["recover", &file, "--accept-data-loss"]).await;
-    assert!(!done, "nobody typed the name: {said}");
-    assert!(said.contains("Make sure that the other nodes are down"), "{said}");
-    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    let (done, printed) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(!done && printed.contains("use --accept-data-loss"), "{printed}");
+    let (done, printed) = matriarch(&["recover", &file, "--accept-data-loss"]).await;
+    assert!(!done, "nobody typed the name: {printed}");
     assert!(
-        done && said.contains("is now the only voter of cluster"),
-        "{said}"
+        printed.contains("Make sure that the other nodes are down"),
+        "{printed}"
+    );
+    let (done, printed) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    assert!(
+        done && printed.contains("is now the only voter of cluster"),
+        "{printed}"
     );
     cluster.nodes[survivor].start();
-    cluster.await_primary(FORM_S, |i| i == survivor).await;
+    cluster.await_primary(STARTUP_S, |i| i == survivor).await;
     cluster
         .until("writes on the survivor", 30, async || {
             let row = cluster.nodes[survivor]
@@ -347,22 +353,22 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
         cluster.nodes[node].wipe_raft();
         cluster.nodes[node].start();
     }
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_data() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes.iter_mut().for_each(Node::kill_whole);
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
     cluster.nodes.iter().for_each(Node::wipe_raft);
     let marks: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
     cluster.nodes.iter_mut().for_each(Node::start);
-    let asked = (primary + 1) % 3;
-    let file = cluster.nodes[asked].file().display().to_string();
+    let observer = (primary + 1) % 3;
+    let file = cluster.nodes[observer].file().display().to_string();
     cluster
-        .until("every node says what a person can do", FORM_S, async || {
+        .until("every node says what a person can do", STARTUP_S, async || {
             let nodes = cluster.nodes.iter().zip(&marks);
             let mut logs = nodes.map(|(node, mark)| node.log_since(*mark));
             logs.all(|log| {
@@ -379,12 +385,12 @@ async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_d
             .iter()
             .all(|node| node.postgres.postmaster_pid().is_none())
     );
-    let (done, said) = matriarch(&["-c", &file, "bootstrap", "--force"]).await;
-    assert!(done, "{said}");
+    let (done, printed) = matriarch(&["-c", &file, "bootstrap", "--force"]).await;
+    assert!(done, "{printed}");
     assert_eq!(
-        cluster.await_whole(FORM_S).await,
+        cluster.await_converged(STARTUP_S).await,
         primary,
         "the furthest data goes on"
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }

@@ -55,7 +55,7 @@ impl Patronictl {
     }
 
     /// The same; it must end with 0.
-    async fn well(&self, line: &str) -> String {
+    async fn run_ok(&self, line: &str) -> String {
         let shown = self.run(line).await;
         assert_eq!(shown.code, 0, "{line}: {}", shown.text);
         shown.text
@@ -63,7 +63,7 @@ impl Patronictl {
 
     /// `jq -r '.[] | select(.Role == $role) | .Member'` over `list -f json`.
     async fn members_of_role(&self, role: &str) -> Vec<String> {
-        let text = self.well("list -f json").await;
+        let text = self.run_ok("list -f json").await;
         let rows: Vec<Value> = serde_json::from_str(&text).unwrap();
         let of_role = rows.iter().filter(|row| row["Role"] == role);
         of_role
@@ -90,7 +90,7 @@ async fn shown(mut command: Command) -> CommandOutput {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_only_patronictl_commands_need_only_one_reachable_node() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
@@ -98,27 +98,27 @@ async fn read_only_patronictl_commands_need_only_one_reachable_node() {
     assert_eq!(ctl.members_of_role("Leader").await, [leader.as_str()]);
     cluster
         .until("two lines of the table say streaming", 20, async || {
-            let table = ctl.well("list").await;
+            let table = ctl.run_ok("list").await;
             let streaming = table.lines().filter(|line| line.contains("| streaming |"));
             streaming.count() == 2
         })
         .await;
-    let tree = ctl.well("topology").await;
+    let tree = ctl.run_ok("topology").await;
     assert_eq!(tree.matches("| + node").count(), 2, "{tree}");
     let host = format!("host={} port=5432\n", cluster.nodes[primary].ip);
     assert_eq!(
-        ctl.well("dsn").await,
+        ctl.run_ok("dsn").await,
         host.replace("5432", &port(&cluster, primary))
     );
-    assert!(ctl.well("dsn -r replica").await.starts_with("host=127."));
+    assert!(ctl.run_ok("dsn -r replica").await.starts_with("host=127."));
     cluster
         .until("three versions", 20, async || {
-            let versions = ctl.well(&format!("version {scope}")).await;
+            let versions = ctl.run_ok(&format!("version {scope}")).await;
             versions.matches(": Patroni 4.").count() == 3
         })
         .await;
-    assert!(ctl.well("show-config").await.contains("\nttl: 2\n"));
-    assert!(ctl.well("history -f json").await.starts_with('['));
+    assert!(ctl.run_ok("show-config").await.contains("\nttl: 2\n"));
+    assert!(ctl.run_ok("history -f json").await.starts_with('['));
     let query = "select pg_is_in_recovery()";
     for (role, expected) in [("primary", "False"), ("replica", "True")] {
         let words = [
@@ -127,11 +127,11 @@ async fn read_only_patronictl_commands_need_only_one_reachable_node() {
         let shown = ctl.run_words(&words).await;
         assert_eq!(shown.text, format!("pg_is_in_recovery\n{expected}\n"));
     }
-    let strange = ctl.run("list nosuch").await;
+    let unknown = ctl.run("list nosuch").await;
     assert!(
-        strange.code == 0 && strange.text.contains("nosuch (uninitialized)"),
+        unknown.code == 0 && unknown.text.contains("nosuch (uninitialized)"),
         "{}",
-        strange.text
+        unknown.text
     );
     assert_eq!(ctl.run("history nosuch").await.code, 1);
     assert_eq!(ctl.run("bogus").await.code, 2);
@@ -144,10 +144,10 @@ fn port(cluster: &TestCluster, node: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patronictl_switches_over_and_shows_the_new_leader() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let candidate = cluster.others(old)[0];
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     // Asked of the third node, which neither hands over nor takes over.
     let ctl = Patronictl::link(&cluster, cluster.others(old)[1]);
     let name = |node: usize| cluster.nodes[node].name.clone();
@@ -156,7 +156,7 @@ async fn patronictl_switches_over_and_shows_the_new_leader() {
         name(old),
         name(candidate)
     );
-    let text = ctl.well(&line).await;
+    let text = ctl.run_ok(&line).await;
     let success = format!("Successfully switched over to \"{}\"", name(candidate));
     assert!(
         text.starts_with("Current cluster topology\n+ Cluster: "),
@@ -164,9 +164,9 @@ async fn patronictl_switches_over_and_shows_the_new_leader() {
     );
     assert!(text.contains(&success), "{text}");
     assert_eq!(ctl.members_of_role("Leader").await, [name(candidate)]);
-    crowd.await_flow(&cluster).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, candidate);
-    let history = ctl.well("history -f json").await;
+    clients.await_writes(&cluster).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, candidate);
+    let history = ctl.run_ok("history -f json").await;
     let rows: Vec<Value> = serde_json::from_str(&history).unwrap();
     assert_eq!(
         rows.last().unwrap()["New Leader"],
@@ -177,16 +177,18 @@ async fn patronictl_switches_over_and_shows_the_new_leader() {
     let again = ctl.run(&line).await;
     let refusal = format!("Error: Member {} is not the leader of cluster", name(old));
     assert!(again.code == 1 && again.text.contains(&refusal), "{}", again.text);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patronictl_schedules_and_cancels_a_switchover() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
-    let text = ctl.well("switchover --scheduled 2099-01-01T00:00 --force").await;
+    let text = ctl
+        .run_ok("switchover --scheduled 2099-01-01T00:00 --force")
+        .await;
     assert!(text.contains(" Switchover scheduled\n"), "{text}");
     let footer = format!(
         " Switchover scheduled at: 2099-01-01T00:00:00+00:00\n                    from: {}\n",
@@ -194,17 +196,20 @@ async fn patronictl_schedules_and_cancels_a_switchover() {
     );
     assert!(text.ends_with(&footer), "{text}");
     let flush = format!("flush {scope} switchover");
-    assert_eq!(ctl.well(&flush).await, "Success: scheduled switchover deleted\n");
-    assert_eq!(ctl.well(&flush).await, "No pending scheduled switchover\n");
+    assert_eq!(
+        ctl.run_ok(&flush).await,
+        "Success: scheduled switchover deleted\n"
+    );
+    assert_eq!(ctl.run_ok(&flush).await, "No pending scheduled switchover\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_changes_settings() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
     let text = ctl
-        .well("edit-config -s ttl=3 -s loop_wait=4 -p work_mem=6MB --force")
+        .run_ok("edit-config -s ttl=3 -s loop_wait=4 -p work_mem=6MB --force")
         .await;
     for lines in [
         "\n+    work_mem: 6MB\n",
@@ -214,8 +219,8 @@ async fn a_script_changes_settings() {
         assert!(text.contains(lines), "{text}");
     }
     assert!(text.ends_with("Configuration changed\n"), "{text}");
-    assert_eq!(ctl.well("edit-config -s ttl=3 --force").await, "Not changed\n");
-    let shown = ctl.well("show-config").await;
+    assert_eq!(ctl.run_ok("edit-config -s ttl=3 --force").await, "Not changed\n");
+    let shown = ctl.run_ok("show-config").await;
     assert!(
         shown.contains("    work_mem: 6MB\n") && shown.ends_with("\nttl: 3\n\n"),
         "{shown}"
@@ -225,7 +230,7 @@ async fn a_script_changes_settings() {
     let wrong = ctl.run("edit-config -s tttl=5 --force").await;
     let nearest = "did you mean \"ttl\"";
     assert!(wrong.code == 1 && wrong.text.contains(nearest), "{}", wrong.text);
-    assert_eq!(ctl.well("show-config").await, shown);
+    assert_eq!(ctl.run_ok("show-config").await, shown);
     cluster
         .until("work_mem everywhere", 20, async || {
             for node in &cluster.nodes {
@@ -241,7 +246,7 @@ async fn a_script_changes_settings() {
 /// The editor is open, and meanwhile somebody else changes another key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
     let editor = cluster.dir().join("editor");
@@ -267,7 +272,7 @@ async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
     let kept = PathBuf::from(kept.unwrap());
     assert!(std::fs::read_to_string(&kept).unwrap().contains("\nttl: 3\n"));
     std::fs::remove_file(kept).unwrap();
-    let settings = ctl.well("show-config").await;
+    let settings = ctl.run_ok("show-config").await;
     assert!(
         settings.contains("loop_wait: 4\n") && settings.contains("\nttl: 2\n"),
         "{settings}"
@@ -276,43 +281,43 @@ async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_pauses_and_resumes() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let ctl = Patronictl::link(&cluster, 0);
     let sent = |verb: &str| format!("'{verb}' request sent, waiting until it is recognized by all nodes\n");
-    let paused = ctl.well("pause --wait").await;
+    let paused = ctl.run_ok("pause --wait").await;
     assert_eq!(paused, sent("pause") + "Success: cluster management is paused\n");
-    assert!(ctl.well("list").await.contains(" Maintenance mode: on\n"));
+    assert!(ctl.run_ok("list").await.contains(" Maintenance mode: on\n"));
     let again = ctl.run("pause").await;
     assert_eq!(
         (again.text.as_str(), again.code),
         ("Error: Cluster is already paused\n", 1)
     );
-    let resumed = ctl.well("resume --wait").await;
+    let resumed = ctl.run_ok("resume --wait").await;
     assert_eq!(
         resumed,
         sent("resume") + "Success: cluster management is resumed\n"
     );
-    assert!(!ctl.well("list").await.contains("Maintenance"));
-    assert!(!ctl.well("show-config").await.contains("pause"));
+    assert!(!ctl.run_ok("list").await.contains("Maintenance"));
+    assert!(!ctl.run_ok("show-config").await.contains("pause"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patronictl_restarts_members_with_a_pending_restart() {
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
-    ctl.well("edit-config -p max_connections=60 --force").await;
+    ctl.run_ok("edit-config -p max_connections=60 --force").await;
     cluster
         .until("a restart is pending on all three", 20, async || {
-            ctl.well("list")
+            ctl.run_ok("list")
                 .await
                 .matches("| max_connections: 50->60 |")
                 .count()
                 == 3
         })
         .await;
-    let text = ctl.well(&format!("restart {scope} --pending --force")).await;
+    let text = ctl.run_ok(&format!("restart {scope} --pending --force")).await;
     // A standby that the primary's larger value has stopped in its replay is started anew without being asked.
     for node in &cluster.nodes {
         let done = format!("Success: restart on member {}\n", node.name);
@@ -324,10 +329,10 @@ async fn patronictl_restarts_members_with_a_pending_restart() {
     }
     cluster
         .until("no restart is pending", 20, async || {
-            !ctl.well("list").await.contains("Pending restart")
+            !ctl.run_ok("list").await.contains("Pending restart")
         })
         .await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     // A standby may be starting once more.
     cluster
         .until("60 connections everywhere", RETURN_S, async || {
@@ -343,32 +348,32 @@ async fn patronictl_restarts_members_with_a_pending_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
-    let cluster = TestCluster::grown(3, Options::default()).await;
+    let cluster = TestCluster::start(3, Options::default()).await;
     writer::prepare(&cluster).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let (ctl, replica) = (Patronictl::link(&cluster, primary), cluster.others(primary)[1]);
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
     let name = cluster.nodes[replica].name.clone();
-    let begun = "SELECT pg_postmaster_start_time()";
-    let started = cluster.nodes[replica].postgres.sql(begun).await.unwrap();
-    let text = ctl.well(&format!("restart {scope} {name} --force")).await;
+    let started_at = "SELECT pg_postmaster_start_time()";
+    let started = cluster.nodes[replica].postgres.sql(started_at).await.unwrap();
+    let text = ctl.run_ok(&format!("restart {scope} {name} --force")).await;
     assert!(
         text.ends_with(&format!("Success: restart on member {name}\n")),
         "{text}"
     );
     cluster
         .until("nobody is shown as restarting", 20, async || {
-            !ctl.well("list").await.contains("restarting")
+            !ctl.run_ok("list").await.contains("restarting")
         })
         .await;
     cluster
         .until("it was restarted", 20, async || {
-            let now = cluster.nodes[replica].postgres.sql(begun).await;
+            let now = cluster.nodes[replica].postgres.sql(started_at).await;
             now.is_ok_and(|now| now != started)
         })
         .await;
     let text = ctl
-        .well(&format!(
+        .run_ok(&format!(
             "restart {scope} {name} --scheduled 2099-01-01T00:00 --force"
         ))
         .await;
@@ -378,20 +383,20 @@ async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
     );
     cluster
         .until("the planned restart in the list", 10, async || {
-            ctl.well("list").await.contains("| 2099-01-01T00:00:00+00:00 |")
+            ctl.run_ok("list").await.contains("| 2099-01-01T00:00:00+00:00 |")
         })
         .await;
-    let text = ctl.well(&format!("flush {scope} {name} restart --force")).await;
+    let text = ctl.run_ok(&format!("flush {scope} {name} restart --force")).await;
     assert!(
         text.ends_with(&format!("Success: flush scheduled restart for member {name}\n")),
         "{text}"
     );
-    let text = ctl.well(&format!("reload {scope} {name} --force")).await;
+    let text = ctl.run_ok(&format!("reload {scope} {name} --force")).await;
     let reloaded = format!("Reload request received for member {name} and will be processed within ");
     assert!(text.contains(&reloaded), "{text}");
     cluster.await_streaming(replica, RETURN_S).await;
-    let before = cluster.nodes[replica].postgres.sql(begun).await.unwrap();
-    let text = ctl.well(&format!("reinit {scope} {name} --force --wait")).await;
+    let before = cluster.nodes[replica].postgres.sql(started_at).await.unwrap();
+    let text = ctl.run_ok(&format!("reinit {scope} {name} --force --wait")).await;
     let copied = format!(
         "Success: reinitialize for member {name}\nWaiting for reinitialize to complete on: {name}\n\
          Reinitialize is completed on: {name}\n"
@@ -400,7 +405,7 @@ async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
     cluster.await_streaming(replica, RETURN_S).await;
     assert_ne!(
         before,
-        cluster.nodes[replica].postgres.sql(begun).await.unwrap(),
+        cluster.nodes[replica].postgres.sql(started_at).await.unwrap(),
         "it was not copied anew"
     );
     let leader = cluster.nodes[primary].name.clone();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 async fn pause(cluster: &TestCluster, node: usize, value: &str) {
     let body = format!(r#"{{"pause": {value}}}"#);
-    let (status, text) = cluster.nodes[node].rest.order("PATCH", "/config", &body).await;
+    let (status, text) = cluster.nodes[node].rest.request("PATCH", "/config", &body).await;
     assert_eq!(status, 200, "{text}");
 }
 
@@ -26,8 +26,8 @@ async fn await_flag(cluster: &TestCluster, wanted: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_postmaster_that_is_killed_in_a_pause_stays_down_until_the_resume() {
-    let cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let standby = cluster.others(old)[0];
     pause(&cluster, standby, "true").await;
     await_flag(&cluster, true).await;
@@ -50,14 +50,14 @@ async fn a_postmaster_that_is_killed_in_a_pause_stays_down_until_the_resume() {
     pause(&cluster, standby, "null").await;
     await_flag(&cluster, false).await;
     cluster.await_primary(FAILOVER_S, |_| true).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_survive_daemon_restarts_while_paused() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     pause(&cluster, primary, "true").await;
     await_flag(&cluster, true).await;
     let before: Vec<Option<i32>> = cluster
@@ -75,7 +75,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
     let since = matriarch_base::clock::boot_ns();
     cluster
         .until("rows long after every lease", 20, async || {
-            let last = crowd.pinned[primary].last_ack();
+            let last = clients.pinned[primary].last_ack();
             last.is_some_and(|last| last > since + 3_000_000_000)
         })
         .await;
@@ -83,7 +83,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
         node.start();
     }
     await_flag(&cluster, true).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     pause(&cluster, primary, "null").await;
     await_flag(&cluster, false).await;
     cluster
@@ -97,14 +97,14 @@ async fn sessions_survive_daemon_restarts_while_paused() {
         .map(|node| node.postgres.postmaster_pid())
         .collect();
     assert_eq!(before, after, "PostgreSQL was restarted");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// The way back to Patroni: the daemons go for good, and what they left beside the data is removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(RETURN_S).await;
     pause(&cluster, primary, "true").await;
     await_flag(&cluster, true).await;
     let before: Vec<Option<i32>> = cluster
@@ -141,32 +141,38 @@ async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_while_paused_requires_a_named_candidate() {
-    let cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let to = cluster.others(old)[1];
     pause(&cluster, old, "true").await;
     await_flag(&cluster, true).await;
     let name = |node: usize| cluster.nodes[node].name.clone();
     let body = format!(r#"{{"leader": "{}"}}"#, name(old));
-    let answer = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let answer = cluster.nodes[old]
+        .rest
+        .request("POST", "/switchover", &body)
+        .await;
     let text = "Switchover is possible only to a specific candidate in a paused state";
     assert_eq!(answer, (400, text.to_owned()));
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(to));
-    let answer = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let answer = cluster.nodes[old]
+        .rest
+        .request("POST", "/switchover", &body)
+        .await;
     assert_eq!(
         answer,
         (200, format!("Successfully switched over to \"{}\"", name(to)))
     );
-    assert_eq!(cluster.await_whole(RETURN_S).await, to);
+    assert_eq!(cluster.await_converged(RETURN_S).await, to);
     pause(&cluster, old, "null").await;
     await_flag(&cluster, false).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, to);
+    assert_eq!(cluster.await_converged(RETURN_S).await, to);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
-    let cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let standby = cluster.others(primary)[0];
     pause(&cluster, primary, "true").await;
     await_flag(&cluster, true).await;
@@ -176,13 +182,16 @@ async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
             cluster.nodes[standby].rest.patroni("/state").await.as_deref() == Some("stopped")
         })
         .await;
-    let (status, text) = cluster.nodes[standby].rest.order("POST", "/restart", "{}").await;
+    let (status, text) = cluster.nodes[standby]
+        .rest
+        .request("POST", "/restart", "{}")
+        .await;
     assert_eq!((status, text.as_str()), (200, "restarted successfully"));
     cluster.await_streaming(standby, RETURN_S).await;
     let mark = cluster.nodes[standby].log().len();
     let (status, text) = cluster.nodes[standby]
         .rest
-        .order("POST", "/reinitialize", "{}")
+        .request("POST", "/reinitialize", "{}")
         .await;
     assert_eq!((status, text.as_str()), (200, "reinitialize started"));
     cluster
@@ -199,12 +208,12 @@ async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
 /// No time proves that a primary without a deadline does not write: only somebody who knows can say so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmation() {
-    let mut cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let mut cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let to = cluster.others(old)[0];
     pause(&cluster, to, "true").await;
     await_flag(&cluster, true).await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let line = format!(
         "{} is unavailable; automatic failover is disabled",
         cluster.nodes[old].name
@@ -219,19 +228,19 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
         .await;
     let name = cluster.nodes[to].name.clone();
     let body = format!(r#"{{"candidate": "{name}"}}"#);
-    let (status, text) = cluster.nodes[to].rest.order("POST", "/failover", &body).await;
+    let (status, text) = cluster.nodes[to].rest.request("POST", "/failover", &body).await;
     assert_eq!(status, 412, "{text}");
     assert!(
         text.contains("it may still accept writes") && text.contains("accept_data_loss"),
         "{text}"
     );
     let body = format!(r#"{{"candidate": "{name}", "accept_data_loss": true}}"#);
-    let answer = cluster.nodes[to].rest.order("POST", "/failover", &body).await;
+    let answer = cluster.nodes[to].rest.request("POST", "/failover", &body).await;
     assert_eq!(answer, (200, format!("Successfully failed over to \"{name}\"")));
     assert_eq!(cluster.await_primary(20, |i| i != old).await, to);
     cluster.nodes[old].start();
     pause(&cluster, to, "null").await;
     await_flag(&cluster, false).await;
-    let primary = cluster.await_whole(RETURN_S).await;
-    assert_eq!(primary, to, "primacy moved: {}", cluster.portrait().await);
+    let primary = cluster.await_converged(RETURN_S).await;
+    assert_eq!(primary, to, "primacy moved: {}", cluster.diagnostics().await);
 }

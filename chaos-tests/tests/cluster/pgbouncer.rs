@@ -5,7 +5,7 @@ use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_base::clock;
 use matriarch_chaos::generated::{self, PGBOUNCER_PORT};
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Node, TestCluster, plain, processes, skipped};
+use matriarch_chaos::{Node, STARTUP_S, TestCluster, plain, processes, skipped};
 use matriarch_core::cluster::Code;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -55,9 +55,9 @@ impl Pooled {
             adapt,
         )
         .await;
-        let tls = generated::trusting(&generated::authority(&cluster)).unwrap();
+        let tls = generated::tls_config(&generated::ca_file(&cluster)).unwrap();
         cluster.nodes.iter_mut().for_each(Node::start);
-        cluster.await_whole(FORM_S).await;
+        cluster.await_converged(STARTUP_S).await;
         let pooled = Self {
             cluster,
             tls: MakeRustlsConnect::new((*tls).clone()),
@@ -167,7 +167,7 @@ impl Pooled {
         assert!(
             errors.is_empty(),
             "{line}: {errors:?}\n{}",
-            self.cluster.portrait().await
+            self.cluster.diagnostics().await
         );
         commits
     }
@@ -193,12 +193,12 @@ impl Load {
     async fn write(self: Arc<Self>, mut client: Client, id: i32) -> Result<(), Error> {
         let statement = client.prepare("SELECT place('orders', $1)").await?;
         loop {
-            let (begun, is_last) = (clock::now(), self.is_over.load(Relaxed));
+            let (started, is_last) = (clock::now(), self.is_over.load(Relaxed));
             let transaction = client.transaction().await?;
             transaction.execute(&statement, &[&id]).await?;
             transaction.commit().await?;
             self.commits.fetch_add(1, Relaxed);
-            self.longest_ms.fetch_max(clock::now().since(begun), Relaxed);
+            self.longest_ms.fetch_max(clock::now().since(started), Relaxed);
             if is_last {
                 return Ok(());
             }
@@ -220,19 +220,19 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
         idle.extend(some.into_iter().chain(more));
     }
     for _ in 0..3 {
-        let next = &cluster.nodes[(cluster.await_whole(RETURN_S).await + 1) % 3].name;
+        let next = &cluster.nodes[(cluster.await_converged(RETURN_S).await + 1) % 3].name;
         commits += pooled
             .without_errors(&format!("switchover --candidate {next} --force"))
             .await;
     }
-    let primary = &cluster.nodes[cluster.await_whole(RETURN_S).await].name;
+    let primary = &cluster.nodes[cluster.await_converged(RETURN_S).await].name;
     commits += pooled
         .without_errors(&format!("restart main {primary} --force"))
         .await;
     if let Some(new) = plain::newer_major() {
-        cluster.await_whole(RETURN_S).await;
+        cluster.await_converged(RETURN_S).await;
         let operator = Operator(cluster.nodes[0].file().display().to_string());
-        operator.say(&format!("start --to {new}")).await;
+        operator.run(&format!("start --to {new}")).await;
         for (step, major) in [("cutover", new), ("rollback", plain::major())] {
             operator.await_ready(cluster).await;
             commits += pooled.without_errors(&format!("upgrade {step} --force")).await;
@@ -242,15 +242,15 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
                 "{version} after the {step}"
             );
         }
-        operator.say("finish --force").await;
+        operator.run("finish --force").await;
     }
     assert_eq!(pooled.rows().await, commits);
-    let old = &cluster.nodes[cluster.await_whole(RETURN_S).await];
+    let old = &cluster.nodes[cluster.await_converged(RETURN_S).await];
     let crash = async {
         old.postgres.kill_postmaster();
         let is_down = async || !old.rest.is_primary().await;
         cluster.until("the crash is noticed", FAILOVER_S, is_down).await;
-        cluster.await_whole(RETURN_S).await
+        cluster.await_converged(RETURN_S).await
     };
     commits += pooled.under_load("killed postmaster", crash).await.0;
     for client in &idle {
@@ -263,7 +263,7 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_pauses_pgbouncer_and_recreates_its_role() {
-    if matriarch_chaos::companions::program("pgbackrest").is_none() {
+    if matriarch_chaos::third_party::program("pgbackrest").is_none() {
         return;
     }
     let Some(pooled) = Pooled::start(1, true).await else {

@@ -5,18 +5,18 @@ use matriarch_chaos::{Options, TestCluster, oracle, processes, writer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let since = matriarch_base::clock::boot_ns();
     cluster.nodes[old].postgres.kill_postmaster();
-    crowd.await_flow(&cluster).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
     let gap = oracle::gap_s(&writes, since);
     eprintln!("rows stood still for {gap:.2} s");
     assert!(gap < 10.0, "writes stood still for {gap:.2} s");
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,8 +25,8 @@ async fn a_crashed_primary_with_many_sessions_is_fenced_while_they_exit() {
         max_connections: 200,
         ..Options::synchronous("quorum")
     };
-    let cluster = TestCluster::grown(3, options).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start(3, options).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let server = &cluster.nodes[old].postgres;
     let mut sessions = Vec::new();
     for _ in 0..150 {
@@ -38,23 +38,23 @@ async fn a_crashed_primary_with_many_sessions_is_fenced_while_they_exit() {
                 .unwrap(),
         );
     }
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     // Stopped backends do not exit by themselves before the guard has counted them.
     let find = "SELECT string_agg(pid::text, ' ') FROM pg_stat_activity WHERE backend_type = 'client backend' AND query = ''";
     for pid in server.sql(find).await.unwrap().split(' ') {
         processes::send(pid.parse().unwrap(), nix::sys::signal::Signal::SIGSTOP);
     }
     server.kill_postmaster();
-    crowd.await_flow(&cluster).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
-    cluster.await_whole(RETURN_S).await;
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
+    cluster.await_converged(RETURN_S).await;
     let is_fenced = |node: &matriarch_chaos::Node| node.log().contains("its processes are still exiting");
     assert!(cluster.nodes.iter().any(is_fenced));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backend_that_is_busy_when_its_postmaster_dies_blocks_nothing() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let config = cluster.nodes[old].postgres.client_config();
     let busy = tokio::spawn(async move {
@@ -84,9 +84,9 @@ async fn a_backend_that_is_busy_when_its_postmaster_dies_blocks_nothing() {
         .parse()
         .unwrap();
     assert!(processes::is_alive(backend));
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     cluster.nodes[old].postgres.kill_postmaster();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster
         .until("the orphan's end", 20, async || !processes::is_alive(backend))
         .await;
@@ -94,13 +94,13 @@ async fn a_backend_that_is_busy_when_its_postmaster_dies_blocks_nothing() {
         busy.await.unwrap().is_err(),
         "the busy session survived its postmaster"
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
-    cluster.await_whole(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
+    cluster.await_converged(RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_postmaster_is_killed_when_no_standby_has_every_row_and_restarts_in_place() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let receivers: Vec<(usize, i32)> = cluster
         .others(old)
@@ -108,10 +108,10 @@ async fn the_postmaster_is_killed_when_no_standby_has_every_row_and_restarts_in_
         .map(|i| (i, cluster.nodes[i].postgres.freeze_receiver()))
         .collect();
     // Rows from here on are on the primary alone.
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let before = cluster.nodes[old].postgres.postmaster_pid();
     cluster.nodes[old].postgres.kill_postmaster();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     for (node, pid) in receivers {
         cluster.nodes[node].postgres.discard_receiver(pid);
     }
@@ -122,15 +122,15 @@ async fn the_postmaster_is_killed_when_no_standby_has_every_row_and_restarts_in_
         before,
         "the same postmaster cannot live"
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
-    cluster.await_whole(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
+    cluster.await_converged(RETURN_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_without_a_restart() {
-    let mut cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let mut started = Vec::new();
     for node in &cluster.nodes {
         started.push(
@@ -140,8 +140,8 @@ async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_witho
                 .unwrap(),
         );
     }
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     let third = cluster.others(old).into_iter().find(|i| *i != new).unwrap();
     cluster.await_streaming(third, RETURN_S).await;
@@ -154,17 +154,17 @@ async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_witho
         after, started[third],
         "the replica was restarted to follow the new primary"
     );
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_after_each_of_repeated_primary_failures() {
-    let mut cluster = TestCluster::grown(3, Options::default()).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start(3, Options::default()).await;
+    let clients = Clients::start(&cluster).await;
     for _ in 0..3 {
-        let old = cluster.await_whole(RETURN_S).await;
-        cluster.nodes[old].kill_whole();
-        crowd.await_flow(&cluster).await;
+        let old = cluster.await_converged(RETURN_S).await;
+        cluster.nodes[old].kill_all();
+        clients.await_writes(&cluster).await;
         let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
         let signal = cluster.nodes[new].data_dir().join("standby.signal");
         cluster
@@ -174,14 +174,14 @@ async fn writes_resume_after_each_of_repeated_primary_failures() {
             .await;
         cluster.nodes[old].start();
     }
-    cluster.await_whole(RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    cluster.await_converged(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal() {
-    let cluster = TestCluster::three().await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start_default().await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     writer::prepare(&cluster).await;
     for node in cluster.others(old) {
         cluster.await_streaming(node, 20).await;

@@ -1,7 +1,7 @@
 //! The life of a process: what systemd hears, what the log file holds, and that no secret is ever shown.
 
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::{FORM_S, Options, TestCluster, processes};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, processes};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -11,15 +11,15 @@ use std::time::Duration;
 use tokio::net::UnixDatagram;
 
 /// The next word for systemd that contains this one, and all that came before it.
-async fn hear(socket: &UnixDatagram, word: &str) -> String {
-    let mut heard = String::new();
+async fn await_notification(socket: &UnixDatagram, expected: &str) -> String {
+    let mut received = String::new();
     let listen = async {
         loop {
             let mut bytes = [0; 4096];
             let length = socket.recv(&mut bytes).await.unwrap();
             let text = String::from_utf8_lossy(&bytes[..length]).into_owned();
-            heard.push_str(&text);
-            if text.contains(word) {
+            received.push_str(&text);
+            if text.contains(expected) {
                 return;
             }
         }
@@ -27,8 +27,8 @@ async fn hear(socket: &UnixDatagram, word: &str) -> String {
     let in_time = tokio::time::timeout(Duration::from_secs(30), listen)
         .await
         .is_ok();
-    assert!(in_time, "systemd has not heard {word:?}, only {heard:?}");
-    heard
+    assert!(in_time, "systemd has not heard {expected:?}, only {received:?}");
+    received
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,14 +51,22 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
         .spawn()
         .unwrap();
     let pid = i32::try_from(daemon.id()).unwrap();
-    assert!(hear(&socket, "READY=1").await.contains(&format!("MAINPID={pid}")));
+    assert!(
+        await_notification(&socket, "READY=1")
+            .await
+            .contains(&format!("MAINPID={pid}"))
+    );
     for _ in 0..3 {
-        hear(&socket, "WATCHDOG=1").await;
+        await_notification(&socket, "WATCHDOG=1").await;
     }
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     processes::send(pid, Signal::SIGHUP);
-    assert!(hear(&socket, "RELOADING=1").await.contains("MONOTONIC_USEC="));
-    hear(&socket, "READY=1").await;
+    assert!(
+        await_notification(&socket, "RELOADING=1")
+            .await
+            .contains("MONOTONIC_USEC=")
+    );
+    await_notification(&socket, "READY=1").await;
     let postmaster = node.postgres.postmaster_pid().expect("PostgreSQL runs");
     let inherited = std::fs::read(format!("/proc/{postmaster}/environ")).unwrap();
     assert!(
@@ -66,7 +74,7 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
         "PostgreSQL could speak for us"
     );
     processes::send(pid, Signal::SIGTERM);
-    hear(&socket, "STOPPING=1").await;
+    await_notification(&socket, "STOPPING=1").await;
     let status = tokio::task::spawn_blocking(move || daemon.wait())
         .await
         .unwrap()
@@ -139,7 +147,7 @@ async fn no_secret_is_shown_anywhere() {
     let stop = Arc::new(AtomicBool::new(false));
     let watching = watch_processes(cluster.dir().to_owned(), stop.clone());
     cluster.nodes.iter_mut().for_each(matriarch_chaos::Node::start);
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     stop.store(true, Ordering::Relaxed);
     let processes = watching.join().unwrap();
     assert!(
@@ -172,9 +180,9 @@ async fn no_secret_is_shown_anywhere() {
                 .await
                 .unwrap()
                 .unwrap();
-            let said = [output.stdout, output.stderr].concat();
-            assert!(!said.is_empty(), "{command} says nothing");
-            shown.push((command.to_owned(), String::from_utf8_lossy(&said).into_owned()));
+            let printed = [output.stdout, output.stderr].concat();
+            assert!(!printed.is_empty(), "{command} says nothing");
+            shown.push((command.to_owned(), String::from_utf8_lossy(&printed).into_owned()));
         }
     }
     for (place, text) in &shown {
@@ -182,7 +190,7 @@ async fn no_secret_is_shown_anywhere() {
             assert!(!text.contains(secret), "{place} shows {secret}:\n{text}");
         }
     }
-    assert_eq!(cluster.nodes[0].rest.order("POST", "/reload", "").await.0, 401);
+    assert_eq!(cluster.nodes[0].rest.request("POST", "/reload", "").await.0, 401);
     let is_logged = async || cluster.nodes[0].log().contains("refused POST /reload");
     cluster.until("the log entry of the refusal", 20, is_logged).await;
 }

@@ -2,7 +2,7 @@
 
 use crate::standby_cluster::{following, standby_leader};
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, processes};
 use matriarch_core::cluster::Code;
 use tokio_postgres::{Client, NoTls};
 
@@ -47,8 +47,8 @@ async fn strict_cluster() -> (TestCluster, usize) {
             .with("synchronous_mode_strict: true")
             .with("synchronous_standby_timeout: 60")
     };
-    let cluster = TestCluster::grown(3, options).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     await_quorum(&cluster, primary, 2).await;
     (cluster, primary)
 }
@@ -58,7 +58,7 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
     let (mut cluster, old) = strict_cluster().await;
     let sql = async |text: &str| cluster.nodes[old].postgres.sql(text).await.unwrap();
     sql("CREATE TABLE altered (n int); CREATE TABLE vacuumed AS SELECT generate_series(1, 1000) AS n").await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let standbys = cluster.others(old);
     for node in &standbys {
         cluster.await_streaming(*node, RETURN_S).await;
@@ -76,13 +76,13 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
     await_conflict(&cluster, standbys[0], "relation").await;
     await_conflict(&cluster, standbys[1], "RecoveryConflictSnapshot").await;
 
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     bystander
         .batch_execute("SELECT 1")
         .await
         .expect("a session without a conflict stays");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +128,7 @@ async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
             server(other).sql(has_fragment).await.as_deref() == Ok("t")
         })
         .await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
 
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     cluster.nodes[new]
@@ -141,7 +141,7 @@ async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
 
     // The receiver of the standby that has to follow the new primary.
@@ -154,11 +154,11 @@ async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     // The receiver of a standby whose promise is needed.
     let postmaster = cluster.nodes[third].postgres.postmaster_pid();
     let receiver = cluster.nodes[third].postgres.freeze_receiver();
-    cluster.nodes[second].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[second].kill_all();
+    clients.await_writes(&cluster).await;
     assert!(!processes::is_alive(receiver));
     assert_eq!(cluster.nodes[third].postgres.postmaster_pid(), postmaster);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// Options with which a promotion waits, after its election, for as long as the file `hold` exists in the node's directory.
@@ -186,11 +186,11 @@ async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as
         witness: Some(2),
         ..Options::synchronous("quorum")
     };
-    let mut cluster = TestCluster::grown(3, with_held_promotions(options)).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, with_held_promotions(options)).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let candidate = 1 - old;
     await_quorum(&cluster, old, 1).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
 
     let hold = cluster.nodes[candidate].dir.join("hold");
     std::fs::write(&hold, "").unwrap();
@@ -199,17 +199,17 @@ async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as
         () = cluster.switch_over(old, candidate) => panic!("the promotion was not held"),
         () = await_election(&cluster, candidate, logged) => {}
     }
-    cluster.nodes[candidate].kill_whole();
+    cluster.nodes[candidate].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node == old).await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
 
     // Undisturbed, the switchover completes.
     std::fs::remove_file(hold).unwrap();
     cluster.nodes[candidate].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster.switch_over(old, candidate).await;
-    crowd.await_flow(&cluster).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,19 +218,19 @@ async fn a_promotion_interrupted_after_writing_its_history_file_is_discarded() {
         parameters: vec!["archive_mode: 'on'", "archive_command: 'true'"],
         ..Options::synchronous("quorum")
     };
-    let cluster = TestCluster::grown(3, options).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let candidate = cluster.others(old)[0];
     await_quorum(&cluster, old, 2).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
 
     // PostgreSQL marks the history file for the archiver right after writing it, and blocks on a FIFO of that name.
-    let timeline: u32 = cluster.told(old, "/timeline").await.parse().unwrap();
+    let timeline: u32 = cluster.patroni_field(old, "/timeline").await.parse().unwrap();
     let wal = cluster.nodes[candidate].data_dir().join("pg_wal");
     let history = format!("{:08X}.history", timeline + 1);
     let fifo = wal.join(format!("archive_status/{history}.ready"));
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    matriarch_chaos::cluster::give_to_postgres(&fifo);
+    matriarch_chaos::cluster::chown_to_postgres(&fifo);
     let logged = cluster.nodes[candidate].log().len();
     let is_written = async || wal.join(&history).exists();
     tokio::select! {
@@ -241,8 +241,8 @@ async fn a_promotion_interrupted_after_writing_its_history_file_is_discarded() {
     std::fs::remove_file(fifo).unwrap();
     cluster.nodes[candidate].postgres.kill_postmaster();
 
-    crowd.await_flow(&cluster).await;
-    cluster.await_whole(RETURN_S).await;
+    clients.await_writes(&cluster).await;
+    cluster.await_converged(RETURN_S).await;
     let confirmed = format!("timeline {} begins", timeline + 1);
     assert!(cluster.nodes.iter().all(|node| !node.log().contains(&confirmed)));
     assert!(
@@ -250,14 +250,14 @@ async fn a_promotion_interrupted_after_writing_its_history_file_is_discarded() {
             .log_since(logged)
             .contains("copying the data")
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() {
-    let cluster = TestCluster::grown(3, with_held_promotions(Options::synchronous("quorum"))).await;
+    let cluster = TestCluster::start(3, with_held_promotions(Options::synchronous("quorum"))).await;
     for is_altered in [false, true] {
-        let old = cluster.await_whole(RETURN_S).await;
+        let old = cluster.await_converged(RETURN_S).await;
         await_quorum(&cluster, old, 2).await;
         let candidate = cluster.others(old)[0];
         let (node, logged) = (&cluster.nodes[candidate], cluster.nodes[candidate].log().len());
@@ -284,7 +284,7 @@ async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() 
             let fifo = node.data_dir().join("postgresql.conf.backup");
             std::fs::remove_file(&fifo).unwrap();
             nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
-            matriarch_chaos::cluster::give_to_postgres(&fifo);
+            matriarch_chaos::cluster::chown_to_postgres(&fifo);
             std::fs::remove_file(&hold).unwrap();
             let open = async || tokio::net::unix::pipe::OpenOptions::new().open_sender(&fifo).ok();
             let _blocker = cluster.find("the blocked write", RETURN_S, open).await;
@@ -309,10 +309,10 @@ async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_cannot_reload_its_configuration_is_reported_and_not_promoted() {
-    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let old = cluster.await_converged(RETURN_S).await;
     await_quorum(&cluster, old, 2).await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let candidate = cluster.others(old)[0];
     let node = &cluster.nodes[candidate];
     let file = node.data_dir().join("postgresql.base.conf");
@@ -322,8 +322,8 @@ async fn a_standby_that_cannot_reload_its_configuration_is_reported_and_not_prom
         r#"{{"leader": "{}", "candidate": "{}"}}"#,
         cluster.nodes[old].name, node.name
     );
-    node.rest.order("POST", "/switchover", &body).await;
-    clients.await_flow(&cluster).await;
+    node.rest.request("POST", "/switchover", &body).await;
+    clients.await_writes(&cluster).await;
     assert_eq!(
         node.postgres.sql("SELECT pg_is_in_recovery()").await.as_deref(),
         Ok("t")
@@ -334,10 +334,10 @@ async fn a_standby_that_cannot_reload_its_configuration_is_reported_and_not_prom
     };
     cluster.until("the condition", RETURN_S, is_reported).await;
     std::fs::write(&file, valid).unwrap();
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     cluster.switch_over(primary, candidate).await;
-    clients.await_flow(&cluster).await;
-    clients.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 async fn assert_commit_waits(cluster: &TestCluster, node: &Node, statement: &str) {
@@ -351,7 +351,7 @@ async fn assert_commit_waits(cluster: &TestCluster, node: &Node, statement: &str
 
 /// A site of one node with the table `rows`, a standby cluster that follows it, and its leader.
 async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
-    let first = TestCluster::grown(1, Options::calm()).await;
+    let first = TestCluster::start(1, Options::long_lease()).await;
     first.nodes[0]
         .postgres
         .sql("CREATE TABLE rows (id int)")
@@ -361,7 +361,9 @@ async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
     let mut second = TestCluster::new(3, with_held_promotions(options));
     second.nodes.iter_mut().for_each(Node::start);
     let leader = second
-        .find("a standby leader", FORM_S, async || standby_leader(&second).await)
+        .find("a standby leader", STARTUP_S, async || {
+            standby_leader(&second).await
+        })
         .await;
     let voters = async || {
         second.nodes[leader]
@@ -370,7 +372,7 @@ async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
             .await
             .is_some_and(|voters| voters.len() == 3)
     };
-    second.until("three voters", FORM_S, voters).await;
+    second.until("three voters", STARTUP_S, voters).await;
     (first, second, leader)
 }
 
@@ -404,7 +406,7 @@ async fn a_standby_leader_that_is_cut_off_during_its_promotion_acknowledges_noth
     second.until("the promotion", FAILOVER_S, promoted).await;
     assert_commit_waits(&second, &second.nodes[leader], "INSERT INTO rows VALUES (1)").await;
 
-    second.nodes[leader].kill_whole();
+    second.nodes[leader].kill_all();
     frozen
         .into_iter()
         .for_each(|pid| processes::send(pid, nix::sys::signal::Signal::SIGCONT));
@@ -423,7 +425,7 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
     let (source, others) = (&first.nodes[0], second.others(leader));
     let fit = async || {
         second
-            .latest(leader, "/cluster")
+            .get_latest(leader, "/cluster")
             .await
             .matches("\"streaming\"")
             .count()
@@ -445,7 +447,7 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
         site["cluster"]["id"].as_str().unwrap()
     );
     let hold = promote_held(&second, leader, &format!(r#"{{"token": "{token}"}}"#)).await;
-    second.nodes[leader].kill_whole();
+    second.nodes[leader].kill_all();
     std::fs::remove_file(hold).unwrap();
 
     let decided = async || {

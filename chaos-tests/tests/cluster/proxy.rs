@@ -1,7 +1,7 @@
 //! The built-in proxy on three nodes: where it leads, and what clients notice of failovers, switchovers and dead daemons.
 
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::{Node, Options, Pinned, TestCluster, processes, writer};
+use matriarch_chaos::{Node, Options, PinnedWriter, TestCluster, processes, writer};
 use matriarch_watch::Latest;
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ const RO: u16 = 15_001;
 /// Longer than a lease: whoever goes on after it has heard that the lease was renewed.
 const SILENCE: Duration = Duration::from_secs(8);
 /// A connection that waits out a whole failover takes no longer.
-const PATIENCE: Duration = Duration::from_secs(40);
+const WAIT_LIMIT: Duration = Duration::from_secs(40);
 /// What may pass between the new primary's first commit and a waiting client's first answer, milliseconds: ten times
 /// what forty clients at once take on a busy machine and as long again, and less than any of them is held.
 const SERVED_MS: u64 = 4_000;
@@ -28,7 +28,7 @@ fn options() -> Options {
         sections: format!(
             "proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: {RO}\n  hold_timeout: 30s\n  handshake_timeout: 2s\n"
         ),
-        ..Options::calm()
+        ..Options::long_lease()
     }
 }
 
@@ -61,30 +61,30 @@ async fn open(config: &Config) -> Result<Client, Error> {
 /// passwords, which the clients do, takes longer than everything else. Called on a thread of its own, which that
 /// arithmetic does not keep from looking.
 fn answered_at(address: (Ipv4Addr, u16)) -> u64 {
-    let asked = || {
+    let handshake = || {
         let mut stream = std::net::TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_LIMIT))?;
         // The length, protocol 3.0, the user, the end.
         stream.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0")?;
         let mut first = [0];
         stream.read_exact(&mut first)?;
         Ok::<_, std::io::Error>(first)
     };
-    assert_eq!(asked().expect("answered in time"), *b"R");
+    assert_eq!(handshake().expect("answered in time"), *b"R");
     matriarch_base::clock::boot_ns()
 }
 
 /// How long so many clients wait for a server that they ask directly and at once: each needs a process of its own.
 async fn floor_ms(node: &Node, clients: usize) -> u64 {
     let port = node.postgres.client_config().get_ports()[0];
-    let begun = matriarch_base::clock::boot_ns();
+    let started = matriarch_base::clock::boot_ns();
     let address = (node.ip, port);
-    let asking = |_| spawn_blocking(move || answered_at(address));
-    let mut latest = begun;
-    for client in (0..clients).map(asking).collect::<Vec<_>>() {
+    let query_loop = |_| spawn_blocking(move || answered_at(address));
+    let mut latest = started;
+    for client in (0..clients).map(query_loop).collect::<Vec<_>>() {
         latest = latest.max(client.await.unwrap());
     }
-    (latest - begun) / 1_000_000
+    (latest - started) / 1_000_000
 }
 
 /// Where a session has ended up.
@@ -126,8 +126,8 @@ async fn listening(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
-    let cluster = TestCluster::grown(3, options()).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options()).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
     // Both standbys stand among the servers of every proxy.
     cluster
@@ -159,11 +159,11 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     }
     assert_ne!(places[0], places[1], "the second goes where fewer are");
     // A client that looks for a writer itself is content with the first port, and passes the second by.
-    let mut picky = through(&cluster.nodes[0], &[RO, RW]);
-    picky.target_session_attrs(TargetSessionAttrs::ReadWrite);
-    assert!(!server(&open(&picky).await.unwrap()).await.unwrap().1);
+    let mut read_write = through(&cluster.nodes[0], &[RO, RW]);
+    read_write.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    assert!(!server(&open(&read_write).await.unwrap()).await.unwrap().1);
     a_statement_is_cancelled(&cluster.nodes[0]).await;
-    garbage_costs_a_counter(&cluster.nodes[1]).await;
+    assert_garbage_is_counted(&cluster.nodes[1]).await;
 }
 
 /// A session of a reader, and the replica at which it stands.
@@ -193,7 +193,7 @@ async fn a_statement_is_cancelled(node: &Node) {
 }
 
 /// What is no client is shown out and counted, and clients notice nothing.
-async fn garbage_costs_a_counter(node: &Node) {
+async fn assert_garbage_is_counted(node: &Node) {
     let before = refused(node).await;
     let address = (node.ip, RW);
     let mut halves = Vec::new();
@@ -225,18 +225,18 @@ async fn garbage_costs_a_counter(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
-    let mut cluster = TestCluster::grown(3, options()).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, options()).await;
+    let old = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
     writer::prepare(&cluster).await;
-    let pinned = Pinned::start_all(&cluster);
+    let pinned = PinnedWriter::start_all(&cluster);
     let others = cluster.others(old);
     let held = session(&cluster.nodes[others[0]], RW).await.unwrap();
     // One that is in a transaction cannot be taken along, and is told so in a word.
     held.batch_execute("BEGIN; SELECT 1").await.unwrap();
     let killed = matriarch_base::clock::boot_ns();
-    cluster.nodes[old].kill_whole();
-    let (mut waiting, mut knocking) = (Vec::new(), Vec::new());
+    cluster.nodes[old].kill_all();
+    let (mut waiting, mut probes) = (Vec::new(), Vec::new());
     for i in 0..20 {
         let node = &cluster.nodes[others[i % 2]];
         let config = through(node, &[RW]);
@@ -245,14 +245,14 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
             server(&client).await
         }));
         let address = (node.ip, RW);
-        knocking.push(spawn_blocking(move || answered_at(address)));
+        probes.push(spawn_blocking(move || answered_at(address)));
     }
-    let error = tokio::time::timeout(PATIENCE, held.query_one("SELECT 1", &[])).await;
+    let error = tokio::time::timeout(WAIT_LIMIT, held.query_one("SELECT 1", &[])).await;
     let error = error.expect("not left hanging").expect_err("its primary is gone");
     let code = error.code().map(SqlState::code);
     assert!(matches!(code, None | Some("57P01")), "{error:?}");
     for client in waiting {
-        let (at, standby) = tokio::time::timeout(PATIENCE, client)
+        let (at, standby) = tokio::time::timeout(WAIT_LIMIT, client)
             .await
             .expect("served in time")
             .unwrap()
@@ -261,7 +261,7 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
         assert_ne!(at, cluster.nodes[old].ip.to_string());
     }
     let mut served = Vec::new();
-    for client in knocking {
+    for client in probes {
         served.push(client.await.unwrap());
     }
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
@@ -270,7 +270,7 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
             pinned[new].last_ack().is_some_and(|at| at > killed)
         })
         .await;
-    let writes = Pinned::stop_all(pinned).await;
+    let writes = PinnedWriter::stop_all(pinned).await;
     let of_new = writes
         .iter()
         .filter(|write| write.node == new && write.is_acked());
@@ -296,8 +296,8 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_connections_notice_nothing_of_a_switchover() {
-    let cluster = TestCluster::grown(3, options()).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options()).await;
+    let old = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
     let to = cluster.others(old)[0];
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -311,7 +311,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
                 let mut longest = Duration::ZERO;
                 let (mut places, mut half_done) = (Vec::new(), 0);
                 while !stopped.latest() {
-                    let begun = matriarch_base::clock::boot_ns();
+                    let started = matriarch_base::clock::boot_ns();
                     // What it asks may be cut when the primary stops, and once its log-in, half done at that moment.
                     let client = match open(&config).await {
                         Ok(client) => client,
@@ -321,7 +321,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
                             continue;
                         }
                     };
-                    longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - begun));
+                    longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - started));
                     if let Ok((at, _)) = server(&client).await
                         && places.last() != Some(&at)
                     {
@@ -336,7 +336,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
         .collect();
     cluster.switch_over(old, to).await;
     cluster.await_primary(FAILOVER_S, |node| node == to).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     stop.send_replace(true);
     for client in clients {
         let (longest, places) = client.await.unwrap();
@@ -346,7 +346,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
 }
 
 /// A session that asks all the time; its longest wait for an answer, once it is stopped.
-fn asking(
+fn query_loop(
     client: Client,
 ) -> (
     tokio::sync::watch::Sender<bool>,
@@ -356,9 +356,9 @@ fn asking(
     let task = tokio::spawn(async move {
         let mut longest = Duration::ZERO;
         while !stopped.latest() {
-            let begun = matriarch_base::clock::boot_ns();
+            let started = matriarch_base::clock::boot_ns();
             client.query_one("SELECT 1", &[]).await?;
-            longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - begun));
+            longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - started));
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(longest)
@@ -368,12 +368,12 @@ fn asking(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_sessions_survive_a_hang_crash_and_restart_of_the_local_daemon() {
-    let mut cluster = TestCluster::grown(3, options()).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, options()).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
     let beside = cluster.others(primary)[0];
     let proxy = proxy_pid(&cluster.nodes[beside]).expect("a proxy runs");
-    let (stop, writer) = asking(session(&cluster.nodes[beside], RW).await.unwrap());
+    let (stop, writer) = query_loop(session(&cluster.nodes[beside], RW).await.unwrap());
     cluster.nodes[beside].freeze_daemon();
     tokio::time::sleep(SILENCE).await;
     server(&session(&cluster.nodes[beside], RW).await.unwrap())
@@ -386,7 +386,7 @@ async fn proxy_sessions_survive_a_hang_crash_and_restart_of_the_local_daemon() {
     // On the primary's own node the lease has to be renewed in time, by the next daemon.
     cluster.nodes[primary].kill_daemon();
     cluster.nodes[primary].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     stop.send_replace(true);
     let longest = writer.await.unwrap().expect("the session goes on");
     eprintln!("longest wait {longest:?}");

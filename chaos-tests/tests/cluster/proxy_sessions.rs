@@ -12,10 +12,10 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 
 const RW: u16 = 15_000;
 /// An answer that is held until a standby has it, or the session's end, comes within this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Who writes the rows of drivers that come through the proxies, and of those that go past them.
-const THROUGH: i32 = 77;
-const PAST: i32 = 78;
+const PROXY_WRITER: i32 = 77;
+const DIRECT_WRITER: i32 = 78;
 /// When a driver sends a request to cancel.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -26,7 +26,7 @@ fn options(auth_file: Option<&Path>, synchronous_mode: Option<&'static str>) -> 
     }
     Options {
         sections,
-        ..synchronous_mode.map_or_else(Options::calm, Options::synchronous)
+        ..synchronous_mode.map_or_else(Options::long_lease, Options::synchronous)
     }
 }
 
@@ -65,7 +65,7 @@ async fn listening(cluster: &TestCluster) {
 }
 
 /// A session with a setting and a statement of its own, which rests.
-async fn settled(node: &Node, number: usize) -> (Client, tokio_postgres::Statement) {
+async fn idle_session(node: &Node, number: usize) -> (Client, tokio_postgres::Statement) {
     let client = session(node).await.unwrap();
     client
         .batch_execute(&format!("SET from_collapse_limit = {}", number + 1))
@@ -101,8 +101,8 @@ async fn tenant_session(primary: &Node, node: &Node) -> Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clients() {
     const OWN: &str = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
-    let cluster = TestCluster::grown(3, options(None, Some("quorum"))).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options(None, Some("quorum"))).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let (new, primary) = (cluster.others(old)[0], &cluster.nodes[old].postgres);
     listening(&cluster).await;
     if primary.sql("SHOW idle_session_timeout").await.is_ok() {
@@ -146,8 +146,8 @@ async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clien
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let mut cluster = TestCluster::grown(3, options(Some(file.path()), None)).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, options(Some(file.path()), None)).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let password = cluster.nodes[old]
         .postgres
         .client_config()
@@ -161,7 +161,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     let (to, third) = (cluster.others(old)[0], cluster.others(old)[1]);
     let mut sessions = Vec::new();
     for number in 0..12 {
-        sessions.push(settled(&cluster.nodes[[to, third][number % 2]], number).await);
+        sessions.push(idle_session(&cluster.nodes[[to, third][number % 2]], number).await);
     }
     let listener = session(&cluster.nodes[to]).await.unwrap();
     listener.batch_execute("LISTEN x").await.unwrap();
@@ -174,9 +174,9 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
         at_work.push(tokio::spawn(async move {
             let mut longest = 0;
             while !stop.load(Ordering::SeqCst) {
-                let begun = matriarch_base::clock::boot_ns();
+                let started = matriarch_base::clock::boot_ns();
                 let row = client.query_one(&statement, &[&"x"]).await?;
-                longest = longest.max((matriarch_base::clock::boot_ns() - begun) / 1_000_000);
+                longest = longest.max((matriarch_base::clock::boot_ns() - started) / 1_000_000);
                 assert_eq!(row.get::<_, String>(0), format!("{number} x"));
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -185,7 +185,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     }
     cluster.switch_over(old, to).await;
     cluster.await_primary(FAILOVER_S, |node| node == to).await;
-    rest_as_they_were(&sessions).await;
+    assert_state_is_kept(&sessions).await;
     assert_eq!(
         tenant
             .query_one("SHOW app.tenant", &[])
@@ -208,21 +208,21 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
             async || {
                 let mut moved = 0;
                 for node in &cluster.nodes {
-                    moved += counted(node, "matriarch_proxy_moved_total{").await;
+                    moved += metric(node, "matriarch_proxy_moved_total{").await;
                 }
-                moved >= 12 && counted(&cluster.nodes[to], "reason=\"listens\"").await == 1
+                moved >= 12 && metric(&cluster.nodes[to], "reason=\"listens\"").await == 1
             },
         )
         .await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     let survivor = third;
-    let mut rested = Vec::new();
+    let mut idle = Vec::new();
     for number in 0..4 {
-        rested.push(settled(&cluster.nodes[survivor], number).await);
+        idle.push(idle_session(&cluster.nodes[survivor], number).await);
     }
     // One that is asked something at that moment may have changed something; one in a transaction surely has not.
-    let asking = session(&cluster.nodes[survivor]).await.unwrap();
-    let asked = tokio::spawn(async move { asking.batch_execute("SELECT pg_sleep(60)").await });
+    let active = session(&cluster.nodes[survivor]).await.unwrap();
+    let query = tokio::spawn(async move { active.batch_execute("SELECT pg_sleep(60)").await });
     let open = session(&cluster.nodes[survivor]).await.unwrap();
     open.batch_execute("BEGIN").await.unwrap();
     let open = tokio::spawn(async move { open.execute("SELECT pg_sleep(60)", &[]).await });
@@ -233,17 +233,17 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
             cluster.nodes[to].postgres.sql(sleeps).await.as_deref() == Ok("2")
         })
         .await;
-    cluster.nodes[to].kill_whole();
-    let told = tokio::time::timeout(PATIENCE, asked)
+    cluster.nodes[to].kill_all();
+    let results = tokio::time::timeout(WAIT_LIMIT, query)
         .await
         .expect("told in time")
         .unwrap();
-    let error = told.expect_err("its server is gone");
+    let error = results.expect_err("its server is gone");
     assert_eq!(error.code().map(|code| code.code()), Some("40003"), "{error:?}");
     let error = open.await.unwrap().expect_err("its server is gone");
     assert_eq!(error.code().map(|code| code.code()), Some("57P01"), "{error:?}");
     cluster.await_primary(FAILOVER_S, |node| node != to).await;
-    for (client, _) in rested {
+    for (client, _) in idle {
         client
             .batch_execute("")
             .await
@@ -252,7 +252,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
 }
 
 /// The metric whose line says this.
-async fn counted(node: &Node, what: &str) -> u64 {
+async fn metric(node: &Node, what: &str) -> u64 {
     let Some((_, text)) = node.rest.get("/metrics").await else {
         return 0;
     };
@@ -264,9 +264,9 @@ async fn counted(node: &Node, what: &str) -> u64 {
 }
 
 /// Each goes on with its setting and its statement, at a server that accepts writes.
-async fn rest_as_they_were(sessions: &[(Client, tokio_postgres::Statement)]) {
+async fn assert_state_is_kept(sessions: &[(Client, tokio_postgres::Statement)]) {
     for (number, (client, statement)) in sessions.iter().enumerate() {
-        let row = tokio::time::timeout(PATIENCE, client.query_one(statement, &[&"x"])).await;
+        let row = tokio::time::timeout(WAIT_LIMIT, client.query_one(statement, &[&"x"])).await;
         let row = row.expect("an answer in time").expect("no error");
         assert_eq!(row.get::<_, String>(0), format!("{} x", number + 6));
         assert!(!row.get::<_, bool>(1));
@@ -274,7 +274,7 @@ async fn rest_as_they_were(sessions: &[(Client, tokio_postgres::Statement)]) {
 }
 
 /// How a driver connects that goes past the proxies.
-fn past(node: &Node) -> Config {
+fn direct_config(node: &Node) -> Config {
     let mut config = node.postgres.client_config();
     config.target_session_attrs(TargetSessionAttrs::ReadWrite);
     config
@@ -291,18 +291,18 @@ struct DriverResults {
 }
 
 /// Goes from node to node, beginning with this one.
-async fn driver(nodes: Vec<Config>, at: usize, told: Arc<DriverResults>) {
+async fn driver(nodes: Vec<Config>, at: usize, results: Arc<DriverResults>) {
     let mut nodes = nodes.iter().cycle().skip(at);
-    while !told.stop.load(Ordering::SeqCst) {
+    while !results.stop.load(Ordering::SeqCst) {
         let config = nodes.next().unwrap();
         let Ok((client, connection)) = config.connect(NoTls).await else {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
         tokio::spawn(connection);
-        while !told.stop.load(Ordering::SeqCst) && !client.is_closed() {
-            let seq = told.next.fetch_add(1, Ordering::SeqCst);
-            let text = format!("INSERT INTO judge VALUES ({}, {seq})", told.writer);
+        while !results.stop.load(Ordering::SeqCst) && !client.is_closed() {
+            let seq = results.next.fetch_add(1, Ordering::SeqCst);
+            let text = format!("INSERT INTO judge VALUES ({}, {seq})", results.writer);
             let mut answer = std::pin::pin!(client.batch_execute(&text));
             let in_time = tokio::time::timeout(TIMEOUT, &mut answer).await;
             let answer = match in_time {
@@ -310,13 +310,13 @@ async fn driver(nodes: Vec<Config>, at: usize, told: Arc<DriverResults>) {
                 Err(_) => {
                     let token = client.cancel_token();
                     let _ = tokio::time::timeout(Duration::from_secs(1), token.cancel_query(NoTls)).await;
-                    tokio::time::timeout(PATIENCE, answer).await
+                    tokio::time::timeout(WAIT_LIMIT, answer).await
                 }
             };
             match answer {
-                Ok(Ok(())) => drop(told.acked.lock().unwrap().insert(seq)),
+                Ok(Ok(())) => drop(results.acked.lock().unwrap().insert(seq)),
                 Ok(Err(error)) if error.code().is_some_and(|code| code.code() == "40003") => {
-                    told.unknown.fetch_add(1, Ordering::SeqCst);
+                    results.unknown.fetch_add(1, Ordering::SeqCst);
                 }
                 _ => {}
             }
@@ -328,34 +328,34 @@ async fn driver(nodes: Vec<Config>, at: usize, told: Arc<DriverResults>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     // Standbys that stall for a second are not given up: else the primary would rightly go on alone, and be awaited.
-    let patient = options(None, Some("quorum")).with("synchronous_standby_timeout: 60");
-    let mut cluster = TestCluster::grown(3, patient).await;
-    let mut primary = cluster.await_whole(RETURN_S).await;
+    let tolerant = options(None, Some("quorum")).with("synchronous_standby_timeout: 60");
+    let mut cluster = TestCluster::start(3, tolerant).await;
+    let mut primary = cluster.await_converged(RETURN_S).await;
     writer::prepare(&cluster).await;
     listening(&cluster).await;
-    let told = Arc::new(DriverResults {
-        writer: THROUGH,
+    let results = Arc::new(DriverResults {
+        writer: PROXY_WRITER,
         ..DriverResults::default()
     });
     // What these are told shows that the storm has taken commits back.
-    let naked = Arc::new(DriverResults {
-        writer: PAST,
+    let direct = Arc::new(DriverResults {
+        writer: DIRECT_WRITER,
         ..DriverResults::default()
     });
     let mut drivers = Vec::new();
     for at in 0..6 {
         let nodes = cluster.nodes.iter().map(through).collect();
-        drivers.push(tokio::spawn(driver(nodes, at, told.clone())));
+        drivers.push(tokio::spawn(driver(nodes, at, results.clone())));
     }
     for at in 0..2 {
-        let nodes = cluster.nodes.iter().map(past).collect();
-        drivers.push(tokio::spawn(driver(nodes, at, naked.clone())));
+        let nodes = cluster.nodes.iter().map(direct_config).collect();
+        drivers.push(tokio::spawn(driver(nodes, at, direct.clone())));
     }
     for _ in 0..2 {
-        let flowing = told.acked.lock().unwrap().len();
+        let flowing = results.acked.lock().unwrap().len();
         cluster
             .until("rows flow", 40, async || {
-                told.acked.lock().unwrap().len() > flowing + 20
+                results.acked.lock().unwrap().len() > flowing + 20
             })
             .await;
         let others = cluster.others(primary);
@@ -381,60 +381,60 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
         let cancels = async || cluster.nodes[primary].postgres.sql(cancel).await.unwrap() != "0";
         cluster.until("a waiting commit is cancelled", 20, cancels).await;
         tokio::time::sleep(TIMEOUT).await;
-        cluster.nodes[primary].kill_whole();
+        cluster.nodes[primary].kill_all();
         for (node, pid) in frozen {
             cluster.nodes[node].postgres.discard_receiver(pid);
         }
         let old = primary;
         primary = cluster.await_primary(FAILOVER_S, |node| node != old).await;
         cluster.nodes[old].start();
-        cluster.await_whole(RETURN_S).await;
+        cluster.await_converged(RETURN_S).await;
     }
-    for told in [&told, &naked] {
-        told.stop.store(true, Ordering::SeqCst);
+    for results in [&results, &direct] {
+        results.stop.store(true, Ordering::SeqCst);
     }
     for driver in drivers {
         driver.await.unwrap();
     }
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
-    let lost = lost(&cluster.nodes[primary], &told).await;
-    let naked = self::lost(&cluster.nodes[primary], &naked).await;
+    let lost = lost(&cluster.nodes[primary], &results).await;
+    let direct = self::lost(&cluster.nodes[primary], &direct).await;
     let (acked, unknown) = (
-        told.acked.lock().unwrap().len(),
-        told.unknown.load(Ordering::SeqCst),
+        results.acked.lock().unwrap().len(),
+        results.unknown.load(Ordering::SeqCst),
     );
     eprintln!(
         "{acked} rows acknowledged, {unknown} told as unknown; past the proxy {} lost",
-        naked.len()
+        direct.len()
     );
     assert!(lost.is_empty(), "told as committed and gone: {lost:?}");
     assert!(
-        !naked.is_empty(),
+        !direct.is_empty(),
         "nothing was taken back: the test has shown nothing"
     );
     assert!(unknown > 0, "nothing was in doubt: the test has shown nothing");
 }
 
 /// Rows that these drivers were told of and that are gone.
-async fn lost(primary: &Node, told: &DriverResults) -> Vec<i64> {
+async fn lost(primary: &Node, results: &DriverResults) -> Vec<i64> {
     let rows = format!(
         "SELECT string_agg(seq::text, ' ') FROM judge WHERE writer = {}",
-        told.writer
+        results.writer
     );
     let text = primary.postgres.sql(&rows).await.unwrap();
-    let there: BTreeSet<i64> = text
+    let present: BTreeSet<i64> = text
         .split_whitespace()
         .filter_map(|seq| seq.parse().ok())
         .collect();
-    let acked = told.acked.lock().unwrap();
-    acked.difference(&there).copied().collect()
+    let acked = results.acked.lock().unwrap();
+    acked.difference(&present).copied().collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
     let mut options = options(None, Some("quorum"));
     options.sections += "  access: [host template1 all 127.0.0.0/8 reject, host all all all allow]\n";
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     listening(&cluster).await;
     let refused = through(&cluster.nodes[0])
         .dbname("template1")
@@ -449,7 +449,7 @@ async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
         ("search_path", "other", false),
         ("app.mode", "other", false),
     ] {
-        let old = cluster.await_whole(RETURN_S).await;
+        let old = cluster.await_converged(RETURN_S).await;
         let new = cluster.others(old)[0];
         let (file, server) = (
             cluster.nodes[new].data_dir().join("postgresql.auto.conf"),
@@ -472,7 +472,7 @@ async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
         std::fs::write(&file, original).unwrap();
         server.sql("SELECT pg_reload_conf()").await.unwrap();
     }
-    let old = cluster.await_whole(RETURN_S).await;
+    let old = cluster.await_converged(RETURN_S).await;
     let (primary, candidate) = (&cluster.nodes[old], &cluster.nodes[cluster.others(old)[0]].name);
     let dynamic =
         "CREATE FUNCTION dynamic() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'SELECT'; END $$";

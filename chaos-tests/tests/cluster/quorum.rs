@@ -10,13 +10,13 @@ use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let lost = cluster.others(primary);
     let since = matriarch_base::clock::boot_ns();
     for node in &lost {
-        cluster.nodes[*node].kill_whole();
+        cluster.nodes[*node].kill_all();
     }
     let dead = matriarch_base::clock::boot_ns();
     cluster
@@ -26,7 +26,7 @@ async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() 
         .await;
     // A lease granted at the last moment of a majority ends one ttl later, and nothing may be acknowledged after it.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let last = crowd.pinned[primary]
+    let last = clients.pinned[primary]
         .last_ack()
         .expect("the primary accepted writes before");
     assert!(last > since, "writes had stopped before the fault");
@@ -35,17 +35,17 @@ async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() 
         after_s <= cluster.options.ttl,
         "a row was acknowledged {after_s:.2} s after the majority was gone"
     );
-    nobody_is_called_the_leader(&cluster, primary, &lost).await;
+    assert_no_leader_is_reported(&cluster, primary, &lost).await;
     for node in &lost {
         cluster.nodes[*node].start();
     }
-    crowd.await_flow(&cluster).await;
-    cluster.await_whole(RETURN_S).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    cluster.await_converged(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// The last one of three says who has to be started, everywhere where a person may look.
-async fn nobody_is_called_the_leader(cluster: &TestCluster, last: usize, lost: &[usize]) {
+async fn assert_no_leader_is_reported(cluster: &TestCluster, last: usize, lost: &[usize]) {
     let name = |node: usize| cluster.nodes[node].name.clone();
     let sentence = format!(
         "only 1 of 3 voters can be reached from {}, so no node can accept writes",
@@ -74,10 +74,10 @@ async fn nobody_is_called_the_leader(cluster: &TestCluster, last: usize, lost: &
     });
     let page = page.await;
     for place in ["/explain/trouble", "/cluster/trouble"] {
-        let told = page.pointer(place).and_then(Value::as_str).unwrap_or_default();
-        assert!(told.starts_with(&sentence), "{place}: {page}");
+        let reported = page.pointer(place).and_then(Value::as_str).unwrap_or_default();
+        assert!(reported.starts_with(&sentence), "{place}: {page}");
     }
-    let status = cluster.told(last, "/matriarch/trouble").await;
+    let status = cluster.patroni_field(last, "/matriarch/trouble").await;
     assert!(status.starts_with(&sentence), "{status}");
 }
 
@@ -100,12 +100,12 @@ async fn page_data(node: &Node) -> Option<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_three_are_killed_and_return_with_every_row() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     // The primary last: the others would elect one of themselves in the time that it takes to kill the next.
     for node in cluster.others(primary).into_iter().chain([primary]) {
-        cluster.nodes[node].kill_whole();
+        cluster.nodes[node].kill_all();
     }
     // The former primary last: the others must wait for it, since only it has every row.
     for node in cluster.others(primary) {
@@ -114,20 +114,20 @@ async fn all_three_are_killed_and_return_with_every_row() {
     // Several times the lease, which would delay a failover by itself.
     tokio::time::sleep(Duration::from_secs(15)).await;
     cluster.nodes[primary].start();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     assert_eq!(
-        cluster.await_whole(RETURN_S).await,
+        cluster.await_converged(RETURN_S).await,
         primary,
         "somebody else took over a cluster that was only asleep"
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let (primary, leader) = cluster.await_leader_elsewhere(30).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let (primary, leader) = cluster.await_separate_raft_leader(30).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     cluster.nodes[leader].kill_daemon();
     let killed = matriarch_base::clock::boot_ns();
@@ -148,28 +148,28 @@ async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
             matriarch_base::clock::boot_ns() > over
         })
         .await;
-    crowd.await_flow(&cluster).await;
-    assert_eq!(crowd.writer.connections(), 1, "the writing client noticed");
+    clients.await_writes(&cluster).await;
+    assert_eq!(clients.writer.connections(), 1, "the writing client noticed");
     assert_eq!(cluster.nodes[primary].postgres.postmaster_pid(), postmaster);
     cluster.nodes[leader].start();
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_and_the_raft_leader_die_together_and_another_takes_over() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     // Raft's lead is moved away from the primary, so both at once is made: the primary's node and the leader's daemon.
     let leader = cluster.find("a Raft leader", 20, async || cluster.raft_leader().await);
     let leader = leader.await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     if leader != primary {
         cluster.nodes[leader].kill_daemon();
         cluster.nodes[leader].start();
     }
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != primary).await;
-    crowd.judge(&cluster).await.0.demand_sound();
+    clients.verify(&cluster).await.0.assert_consistent();
 }

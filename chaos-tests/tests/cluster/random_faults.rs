@@ -26,7 +26,7 @@ impl Rng {
 /// What is wrong with a node on purpose.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum InjectedFault {
-    Well,
+    None,
     NoDaemon,
     FrozenDaemon,
     Dead,
@@ -40,17 +40,17 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 /// Undoes what was done to a node.
-fn mend(cluster: &mut TestCluster, node: usize, plight: &mut InjectedFault) {
-    match plight {
-        InjectedFault::Well => {}
+fn undo(cluster: &mut TestCluster, node: usize, injected: &mut InjectedFault) {
+    match injected {
+        InjectedFault::None => {}
         InjectedFault::NoDaemon | InjectedFault::Dead => cluster.nodes[node].start(),
         InjectedFault::FrozenDaemon => cluster.nodes[node].thaw_daemon(),
     }
-    *plight = InjectedFault::Well;
+    *injected = InjectedFault::None;
 }
 
 /// Does something to a node that is well. A process that has just gone by itself is no target.
-fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut InjectedFault) -> &'static str {
+fn inject(cluster: &mut TestCluster, node: usize, kind: u64, injected: &mut InjectedFault) -> &'static str {
     let victim = &mut cluster.nodes[node];
     let target = match kind {
         0 => victim.postgres.postmaster_pid(),
@@ -69,17 +69,17 @@ fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut Injected
     match kind {
         2 => {
             victim.kill_daemon();
-            *plight = InjectedFault::NoDaemon;
+            *injected = InjectedFault::NoDaemon;
             "daemon killed"
         }
         3 => {
             victim.freeze_daemon();
-            *plight = InjectedFault::FrozenDaemon;
+            *injected = InjectedFault::FrozenDaemon;
             "daemon frozen"
         }
         _ => {
-            victim.kill_whole();
-            *plight = InjectedFault::Dead;
+            victim.kill_all();
+            *injected = InjectedFault::Dead;
             "node killed"
         }
     }
@@ -97,17 +97,17 @@ async fn random_faults_never_cause_two_writers_and_all_nodes_recover() {
         _ => None,
     };
     let options = synchronous_mode.map_or_else(Options::default, Options::synchronous);
-    let mut cluster = TestCluster::grown(3, options).await;
-    let crowd = Clients::gather(&cluster).await;
-    let mut plights = [InjectedFault::Well; 3];
+    let mut cluster = TestCluster::start(3, options).await;
+    let clients = Clients::start(&cluster).await;
+    let mut states = [InjectedFault::None; 3];
     eprintln!("the storm of seed {seed}, {}", cluster.dir().display());
     for fault in 0..faults {
         let node = usize::try_from(rng.below(3)).unwrap();
         let kind = rng.below(5);
-        let what = if plights[node] == InjectedFault::Well {
-            hurt(&mut cluster, node, kind, &mut plights[node])
+        let what = if states[node] == InjectedFault::None {
+            inject(&mut cluster, node, kind, &mut states[node])
         } else {
-            mend(&mut cluster, node, &mut plights[node]);
+            undo(&mut cluster, node, &mut states[node]);
             "mended"
         };
         eprintln!("{fault}: {}: {what}", cluster.nodes[node].name);
@@ -117,20 +117,20 @@ async fn random_faults_never_cause_two_writers_and_all_nodes_recover() {
             assert!(ended.is_none(), "seed {seed}: {} gave up: {ended:?}", node.name);
         }
     }
-    for (node, plight) in plights.iter_mut().enumerate() {
-        mend(&mut cluster, node, plight);
+    for (node, injected) in states.iter_mut().enumerate() {
+        undo(&mut cluster, node, injected);
     }
-    cluster.await_whole(2 * RETURN_S).await;
-    crowd.await_flow(&cluster).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
+    cluster.await_converged(2 * RETURN_S).await;
+    clients.await_writes(&cluster).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
     eprintln!(
         "{} rows acknowledged by the writer, {} lost in {} faults",
         writes.len(),
         verdict.lost.len(),
         faults
     );
-    verdict.demand_sound();
+    verdict.assert_consistent();
     if synchronous_mode.is_some() {
-        verdict.demand_nothing_lost();
+        verdict.assert_nothing_lost();
     }
 }

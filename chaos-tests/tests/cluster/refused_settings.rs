@@ -23,10 +23,10 @@ async fn await_warning(cluster: &TestCluster, node: &Node, words: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let standby = &cluster.nodes[cluster.others(primary)[0]];
-    let before = cluster.latest(primary, "/config").await;
+    let before = cluster.get_latest(primary, "/config").await;
     let rules = r#""local all all trust", "host all all 127.0.0.0/8 scram-sha-256", "host all all all sram""#;
     for (change, words) in [
         (
@@ -57,12 +57,15 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
         ),
     ] {
         for node in [primary, cluster.others(primary)[1]] {
-            let (status, text) = cluster.nodes[node].rest.order("PATCH", "/config", &change).await;
+            let (status, text) = cluster.nodes[node]
+                .rest
+                .request("PATCH", "/config", &change)
+                .await;
             assert!(status == 422 && text.contains(words), "{change}: {status} {text}");
         }
     }
     assert_eq!(
-        cluster.latest(primary, "/config").await,
+        cluster.get_latest(primary, "/config").await,
         before,
         "nothing was changed"
     );
@@ -77,7 +80,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     assert_ne!(wrong, text);
     std::fs::write(&file, wrong).unwrap();
     let words = "postgresql.pg_hba: line 2, 'host all all all sram': invalid authentication method";
-    let (status, text) = standby.rest.order("POST", "/reload", "").await;
+    let (status, text) = standby.rest.request("POST", "/reload", "").await;
     assert!(
         status == 202 && text.starts_with("could not reload the configuration: ") && text.contains(words),
         "{status} {text}"
@@ -97,7 +100,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     let alter = "ALTER SYSTEM SET shared_preload_libraries = 'nolib'";
     standby.postgres.sql(alter).await.unwrap();
     let started = cluster
-        .told(cluster.others(primary)[0], "/postmaster_start_time")
+        .patroni_field(cluster.others(primary)[0], "/postmaster_start_time")
         .await;
     standby.postgres.kill_postmaster();
     cluster
@@ -117,12 +120,12 @@ async fn restarting_all_members_stops_at_the_first_that_fails_to_start() {
         matriarch_chaos::skipped!("this machine has huge pages");
         return;
     }
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let change = r#"{"postgresql": {"parameters": {"huge_pages": "on"}}}"#;
     let (status, text) = cluster.nodes[primary]
         .rest
-        .order("PATCH", "/config", change)
+        .request("PATCH", "/config", change)
         .await;
     assert_eq!(status, 200, "{text}");
     cluster
@@ -137,10 +140,10 @@ async fn restarting_all_members_stops_at_the_first_that_fails_to_start() {
         .await;
     let mut started = Vec::new();
     for node in 0..3 {
-        started.push(cluster.told(node, "/postmaster_start_time").await);
+        started.push(cluster.patroni_field(node, "/postmaster_start_time").await);
     }
     let file = cluster.nodes[primary].file();
-    let scope = cluster.told(primary, "/patroni/scope").await;
+    let scope = cluster.patroni_field(primary, "/patroni/scope").await;
     let (code, text) = matriarch(&["-c", file.to_str().unwrap(), "restart", &scope, "--force"]).await;
     assert_eq!(code, 1, "{text}");
     // Behind the table and what is asked else.
@@ -171,7 +174,7 @@ async fn restarting_all_members_stops_at_the_first_that_fails_to_start() {
     );
     for node in others {
         assert_eq!(
-            cluster.told(node, "/postmaster_start_time").await,
+            cluster.patroni_field(node, "/postmaster_start_time").await,
             started[node],
             "{text}"
         );

@@ -1,6 +1,6 @@
 //! Nodes that were away come back: by streaming, by pg_rewind, or by a new copy.
 
-use crate::interrupted_copies::catch_who;
+use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, TestCluster, Writer, plain, processes, writer};
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +14,7 @@ const COPIED: &str = "copying the data";
 
 /// Kills the primary's node after rows that no standby has, and waits for its successor. Returns both.
 async fn diverge(cluster: &mut TestCluster) -> (usize, usize) {
-    let old = cluster.await_whole(RETURN_S).await;
+    let old = cluster.await_converged(RETURN_S).await;
     writer::prepare(cluster).await;
     for node in cluster.others(old) {
         cluster.nodes[node].postgres.cut_stream().await;
@@ -24,10 +24,10 @@ async fn diverge(cluster: &mut TestCluster) -> (usize, usize) {
         .sql("INSERT INTO judge SELECT -1, n FROM generate_series(1, 100) AS n")
         .await
         .unwrap();
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert_eq!(
-        ghosts(cluster, new).await,
+        diverged_rows(cluster, new).await,
         "0",
         "the fault did not happen: the rows reached a standby"
     );
@@ -35,7 +35,7 @@ async fn diverge(cluster: &mut TestCluster) -> (usize, usize) {
 }
 
 /// Rows that only the dead primary had.
-async fn ghosts(cluster: &TestCluster, node: usize) -> String {
+async fn diverged_rows(cluster: &TestCluster, node: usize) -> String {
     cluster.nodes[node]
         .postgres
         .sql("SELECT count(*) FROM judge WHERE writer = -1")
@@ -49,7 +49,11 @@ pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnc
     let (old, new) = diverge(cluster).await;
     let change = r#"{"member_slots_ttl": 1}"#;
     assert_eq!(
-        cluster.nodes[new].rest.order("PATCH", "/config", change).await.0,
+        cluster.nodes[new]
+            .rest
+            .request("PATCH", "/config", change)
+            .await
+            .0,
         200
     );
     let sql = async |statement| cluster.nodes[new].postgres.sql(statement).await.unwrap();
@@ -70,7 +74,7 @@ pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnc
     cluster.nodes[old].start();
     // It turns to the archive after 15 s.
     cluster.await_streaming(old, 150).await;
-    assert_eq!(ghosts(cluster, old).await, "0");
+    assert_eq!(diverged_rows(cluster, old).await, "0");
     let log = cluster.nodes[old].log_since(logged);
     assert_eq!(log.matches("discarding WAL").count(), 1, "{log}");
     crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
@@ -79,13 +83,13 @@ pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnc
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_primary_that_returns_late_is_cloned() {
-    assert!(return_late(&mut TestCluster::three().await, |_, _| ()).await);
+    assert!(return_late(&mut TestCluster::start_default().await, |_, _| ()).await);
 }
 
 /// Has the server with which pg_rewind recovers a crashed one take as long as one with much to replay.
 async fn recover_slowly(cluster: &TestCluster, node: usize) {
     let is_it = |process: &processes::Process| process.args.iter().any(|arg| arg == "--single");
-    let server = catch_who(cluster, node, "server of pg_rewind", is_it).await;
+    let server = freeze_matching(cluster, node, "server of pg_rewind", is_it).await;
     // The guard looks once a second at what runs there; half a second later it was ended as a leftover.
     tokio::time::sleep(Duration::from_secs(3)).await;
     processes::thaw(server);
@@ -93,8 +97,8 @@ async fn recover_slowly(cluster: &TestCluster, node: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_primary_with_unreplicated_rows_is_rewound() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(RETURN_S).await;
     // What has to be replayed after the crash takes long enough to be caught at it.
     let much = "CREATE TABLE much AS SELECT n, n::text AS t FROM generate_series(1, 300000) AS n";
     cluster.nodes[primary].postgres.sql(much).await.unwrap();
@@ -110,19 +114,19 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
     recover_slowly(&cluster, old).await;
     cluster.await_streaming(old, RETURN_S).await;
     assert_eq!(
-        ghosts(&cluster, old).await,
+        diverged_rows(&cluster, old).await,
         "0",
         "rows of the dead timeline are still there"
     );
-    let said = cluster.nodes[old].log_since(logged);
-    assert!(said.contains(REWOUND), "it came back without pg_rewind:\n{said}");
+    let log = cluster.nodes[old].log_since(logged);
+    assert!(log.contains(REWOUND), "it came back without pg_rewind:\n{log}");
     assert!(
-        !said.contains(COPIED),
-        "it was copied although a rewind is enough:\n{said}"
+        !log.contains(COPIED),
+        "it was copied although a rewind is enough:\n{log}"
     );
     crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
     assert_eq!(
-        cluster.await_whole(RETURN_S).await,
+        cluster.await_converged(RETURN_S).await,
         new,
         "the return moved the primary"
     );
@@ -130,7 +134,7 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rewound_node_accepts_reads_although_the_primary_is_idle() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let (old, new) = diverge(&mut cluster).await;
     let checkpointed = async || {
         let redo = "SELECT timeline_id > 1 FROM pg_control_checkpoint()";
@@ -151,32 +155,32 @@ async fn a_rewound_node_accepts_reads_although_the_primary_is_idle() {
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;
     processes::thaw(writer.pid);
-    let said = cluster.nodes[old].log_since(logged);
-    assert!(said.contains(REWOUND), "it came back without pg_rewind:\n{said}");
-    assert_eq!(ghosts(&cluster, old).await, "0");
+    let log = cluster.nodes[old].log_since(logged);
+    assert!(log.contains(REWOUND), "it came back without pg_rewind:\n{log}");
+    assert_eq!(diverged_rows(&cluster, old).await, "0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_old_primary_returns_at_once_and_streams() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     // A reboot empties /run.
     let sockets = cluster.nodes[old].dir.join("socket");
     std::fs::remove_dir_all(&sockets).unwrap();
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;
-    cluster.await_whole(RETURN_S).await;
-    let made = std::fs::metadata(&sockets).unwrap();
-    assert_eq!(made.permissions().mode() & 0o7777, 0o2775);
-    crowd.judge(&cluster).await.0.demand_sound();
+    cluster.await_converged(RETURN_S).await;
+    let created = std::fs::metadata(&sockets).unwrap();
+    assert_eq!(created.permissions().mode() & 0o7777, 0o2775);
+    clients.verify(&cluster).await.0.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::start_default().await;
     let (old, new) = diverge(&mut cluster).await;
     let data_dir = cluster.nodes[old].data_dir();
     // An operator starts it by hand: standby.signal lies there, so it is read-only until he insists.
@@ -206,51 +210,55 @@ async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
         foreign, "0",
         "rows of a timeline nobody agreed on are still there"
     );
-    let said = cluster.nodes[old].log_since(logged);
-    assert!(said.contains(COPIED), "it came back without a new copy:\n{said}");
-    assert_eq!(cluster.await_whole(RETURN_S).await, new);
+    let log = cluster.nodes[old].log_since(logged);
+    assert!(log.contains(COPIED), "it came back without a new copy:\n{log}");
+    assert_eq!(cluster.await_converged(RETURN_S).await, new);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_killed_and_returns_and_no_client_notices() {
     // It may be the one that leads the Raft group: another is elected long before the primary's lease ends.
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[1];
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes[replica].kill_whole();
-    crowd.await_flow(&cluster).await;
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes[replica].kill_all();
+    clients.await_writes(&cluster).await;
     cluster.nodes[replica].start();
     cluster.await_streaming(replica, RETURN_S).await;
-    assert_eq!(crowd.writer.connections(), 1, "the writing client noticed");
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary, "the primary moved");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(clients.writer.connections(), 1, "the writing client noticed");
+    assert_eq!(
+        cluster.await_converged(RETURN_S).await,
+        primary,
+        "the primary moved"
+    );
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replicas_postmaster_is_killed_and_it_streams_again() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[replica].postgres.postmaster_pid();
     cluster.nodes[replica].postgres.kill_postmaster();
     cluster.await_streaming(replica, RETURN_S).await;
     assert_ne!(cluster.nodes[replica].postgres.postmaster_pid(), postmaster);
-    assert_eq!(crowd.writer.connections(), 1, "the writing client noticed");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(clients.writer.connections(), 1, "the writing client noticed");
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nodes_raft_directory_is_wiped_and_it_returns_as_another_voter() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let wiped = cluster.others(primary)[0];
     writer::prepare(&cluster).await;
     let client = Writer::start(&cluster);
     let shown = async || cluster.nodes[wiped].rest.explain("/raft/id").await;
     let id = cluster.find("its Raft id", 20, shown).await;
-    cluster.nodes[wiped].kill_whole();
+    cluster.nodes[wiped].kill_all();
     cluster.nodes[wiped].wipe_raft();
     cluster.nodes[wiped].start();
     cluster.await_streaming(wiped, RETURN_S).await;
@@ -268,8 +276,8 @@ async fn a_nodes_raft_directory_is_wiped_and_it_returns_as_another_voter() {
             voters.is_some_and(|all| all.len() == 3 && all.values().any(|id| *id == new_id))
         })
         .await;
-    cluster.nodes[third].kill_whole();
-    client.await_flow(&cluster, 300, FAILOVER_S).await;
+    cluster.nodes[third].kill_all();
+    client.await_writes(&cluster, 300, FAILOVER_S).await;
     assert_eq!(client.connections(), 1, "the writing client noticed");
     client.stop().await;
 }
@@ -285,8 +293,8 @@ async fn a_zombie_postmaster_that_is_never_reaped_does_not_block_startup() {
 }
 
 async fn a_zombie(is_reaped: bool) {
-    let mut cluster = TestCluster::grown(1, Options::default()).await;
-    cluster.nodes[0].kill_whole();
+    let mut cluster = TestCluster::start(1, Options::default()).await;
+    cluster.nodes[0].kill_all();
     // A zombie of PostgreSQL's own user, as a slow init leaves it.
     let mut command = std::process::Command::new("true");
     if let Some((uid, gid)) = matriarch_chaos::cluster::postgres_ids() {
@@ -331,8 +339,8 @@ async fn a_standby_that_is_not_consistent_yet_when_the_primary_changes_follows_t
         ttl: 15.0,
         ..Options::default()
     };
-    let mut cluster = TestCluster::grown(3, options).await;
-    let (old, _) = cluster.await_leader_elsewhere(30).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let (old, _) = cluster.await_separate_raft_leader(30).await;
     let late = cluster.others(old)[0];
     // Its recovery begins in one segment, and has to reach into the next one: a dropped table forces that.
     for (node, statement) in [
@@ -347,9 +355,9 @@ async fn a_standby_that_is_not_consistent_yet_when_the_primary_changes_follows_t
     }
     let newest = "SELECT pg_walfile_name(pg_current_wal_lsn())";
     let newest = cluster.nodes[old].postgres.sql(newest).await.unwrap();
-    cluster.nodes[late].kill_whole();
+    cluster.nodes[late].kill_all();
     std::fs::remove_file(cluster.nodes[late].data_dir().join("pg_wal").join(&newest)).unwrap();
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let mark = cluster.nodes[late].log().len();
     cluster.nodes[late].start();
     // It starts while the dead one's lease runs, and cannot answer anybody.

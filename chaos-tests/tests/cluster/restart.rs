@@ -1,7 +1,7 @@
 //! An operator restarts PostgreSQL: primacy stays, synchronous standbys go on counting, and what follows is not refused.
 
 use crate::{Clients, RETURN_S, matriarch};
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 const RESTARTED: (u16, &str) = (200, "restarted successfully");
 
 async fn restart(node: &Node) {
-    let (status, text) = node.rest.order("POST", "/restart", "{}").await;
+    let (status, text) = node.rest.request("POST", "/restart", "{}").await;
     assert_eq!((status, text.as_str()), RESTARTED, "{}", node.log_tail(40));
 }
 
@@ -18,20 +18,20 @@ async fn states_during<T>(node: &Node, work: impl Future<Output = T>) -> (T, BTr
     let mut seen = BTreeSet::new();
     let mut work = pin!(work);
     loop {
-        let look = async {
+        let probe = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             node.rest.patroni("/state").await
         };
         tokio::select! {
             done = &mut work => return (done, seen),
-            state = look => seen.extend(state),
+            state = probe => seen.extend(state),
         }
     }
 }
 
 async fn await_pause(cluster: &TestCluster, value: &str) {
     let body = format!(r#"{{"pause": {value}}}"#);
-    let (status, text) = cluster.nodes[0].rest.order("PATCH", "/config", &body).await;
+    let (status, text) = cluster.nodes[0].rest.request("PATCH", "/config", &body).await;
     assert_eq!(status, 200, "{text}");
     cluster
         .until("every node knows of the pause", 20, async || {
@@ -50,9 +50,9 @@ async fn await_pause(cluster: &TestCluster, value: &str) {
 async fn a_switchover_immediately_after_a_restart_finds_its_candidate() {
     let options = Options {
         parameters: vec!["archive_mode: 'on'", "archive_command: 'true'"],
-        ..Options::calm()
+        ..Options::long_lease()
     };
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     let mut primary = cluster.await_primary(20, |_| true).await;
     for _ in 0..3 {
         let to = cluster.others(primary)[0];
@@ -63,10 +63,10 @@ async fn a_switchover_immediately_after_a_restart_finds_its_candidate() {
             name(primary),
             name(to)
         );
-        let order = cluster.nodes[primary].rest.order("POST", "/switchover", &body);
-        let (answer, during) = states_during(&cluster.nodes[primary], order).await;
+        let request = cluster.nodes[primary].rest.request("POST", "/switchover", &body);
+        let (answer, during) = states_during(&cluster.nodes[primary], request).await;
         let expected = format!("Successfully switched over to \"{}\"", name(to));
-        assert_eq!(answer, (200, expected), "{}", cluster.portrait().await);
+        assert_eq!(answer, (200, expected), "{}", cluster.diagnostics().await);
         let follows = cluster.await_streaming(primary, RETURN_S);
         let ((), after) = states_during(&cluster.nodes[primary], follows).await;
         let states: BTreeSet<String> = &during | &after;
@@ -96,7 +96,7 @@ async fn goes_on_counting(mode: &'static str) {
         ],
         ..Options::synchronous(mode)
     };
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let wanted = if mode == "quorum" { 2 } else { 1 };
     let settled = async || {
@@ -110,30 +110,30 @@ async fn goes_on_counting(mode: &'static str) {
     };
     cluster.until("the synchronous set", RETURN_S, settled).await;
     let before = names(&cluster, primary).await;
-    let timeline = cluster.told(primary, "/timeline").await;
-    let crowd = Clients::gather(&cluster).await;
-    let begun = cluster.nodes[primary].log().len();
+    let timeline = cluster.patroni_field(primary, "/timeline").await;
+    let clients = Clients::start(&cluster).await;
+    let started = cluster.nodes[primary].log().len();
     restart(&cluster.nodes[primary]).await;
-    crowd.await_flow(&cluster).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    clients.await_writes(&cluster).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     assert_eq!(
         names(&cluster, primary).await,
         before,
         "{}",
-        cluster.nodes[primary].log_since(begun)
+        cluster.nodes[primary].log_since(started)
     );
-    assert_eq!(cluster.told(primary, "/timeline").await, timeline);
+    assert_eq!(cluster.patroni_field(primary, "/timeline").await, timeline);
     for standby in cluster.others(primary) {
         restart(&cluster.nodes[standby]).await;
-        crowd.await_flow(&cluster).await;
+        clients.await_writes(&cluster).await;
         cluster.await_streaming(standby, RETURN_S).await;
         cluster
             .until("the synchronous set again", RETURN_S, settled)
             .await;
     }
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
-    assert_eq!(cluster.told(primary, "/timeline").await, timeline);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    assert_eq!(cluster.patroni_field(primary, "/timeline").await, timeline);
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,12 +148,12 @@ async fn a_restart_causes_no_failover_in_quorum_mode() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_while_paused_works_on_a_running_and_on_a_killed_primary() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
-    let primary = cluster.await_whole(RETURN_S).await;
-    let timeline = cluster.told(primary, "/timeline").await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let timeline = cluster.patroni_field(primary, "/timeline").await;
     await_pause(&cluster, "true").await;
     restart(&cluster.nodes[primary]).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     cluster.nodes[primary].postgres.kill_postmaster();
     cluster
         .until("the primary says that it is down", 20, async || {
@@ -161,10 +161,10 @@ async fn restart_while_paused_works_on_a_running_and_on_a_killed_primary() {
         })
         .await;
     restart(&cluster.nodes[primary]).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
-    assert_eq!(cluster.told(primary, "/timeline").await, timeline);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    assert_eq!(cluster.patroni_field(primary, "/timeline").await, timeline);
     await_pause(&cluster, "null").await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
 }
 
 /// `clonefrom` is a preference, and an operator's word stands above it.
@@ -178,7 +178,7 @@ async fn reinitialize_clones_from_the_primary_when_requested() {
         },
     );
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let standby = &cluster.nodes[cluster.others(primary)[0]];
     let third = &cluster.nodes[cluster.others(primary)[1]];
     for (body, source) in [
@@ -186,24 +186,26 @@ async fn reinitialize_clones_from_the_primary_when_requested() {
         (r#"{"from_leader": true}"#, &cluster.nodes[primary]),
     ] {
         let before = standby.log().len();
-        let (status, text) = standby.rest.order("POST", "/reinitialize", body).await;
+        let (status, text) = standby.rest.request("POST", "/reinitialize", body).await;
         assert_eq!((status, text.as_str()), (200, "reinitialize started"));
         let line = format!("copying the data from {}:", source.ip);
         cluster
             .until(&line, 20, async || standby.log_since(before).contains(&line))
             .await;
-        cluster.await_streaming(cluster.others(primary)[0], FORM_S).await;
+        cluster
+            .await_streaming(cluster.others(primary)[0], STARTUP_S)
+            .await;
     }
 }
 
 /// Every server is a new one and primacy has moved once, although the command was interrupted and a daemon was killed.
 #[tokio::test]
 async fn a_rolling_restart_is_one_switchover() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let mut before = Vec::new();
     for node in 0..3 {
-        before.push(cluster.told(node, "/postmaster_start_time").await);
+        before.push(cluster.patroni_field(node, "/postmaster_start_time").await);
     }
     let file = cluster.nodes[primary].file().display().to_string();
     let words = ["-c", &file, "restart", "--rolling", "--force"];
@@ -225,7 +227,7 @@ async fn a_rolling_restart_is_one_switchover() {
     command.wait().unwrap();
     let is_known = async || {
         cluster
-            .latest(primary, "/procedures")
+            .get_latest(primary, "/procedures")
             .await
             .contains("rolling-restart")
     };
@@ -238,7 +240,7 @@ async fn a_rolling_restart_is_one_switchover() {
         ("/rolling-restart", "{}"),
         ("/restart", "{}"),
     ] {
-        let (status, text) = cluster.nodes[primary].rest.order("POST", path, body).await;
+        let (status, text) = cluster.nodes[primary].rest.request("POST", path, body).await;
         assert!(
             status == 409 && text.contains("(rolling-restart) is in progress"),
             "{path}: {status} {text}"
@@ -249,10 +251,13 @@ async fn a_rolling_restart_is_one_switchover() {
     cluster.nodes[last].start();
     let (code, text) = matriarch(&["-c", &file, "procedure", "watch"]).await;
     assert!(code == 0 && text.contains("Success: restarted: "), "{text}");
-    let next = cluster.await_whole(RETURN_S).await;
+    let next = cluster.await_converged(RETURN_S).await;
     assert_ne!(next, primary);
-    assert_eq!(cluster.told(next, "/timeline").await, "2");
+    assert_eq!(cluster.patroni_field(next, "/timeline").await, "2");
     for (node, before) in before.iter().enumerate() {
-        assert_ne!(cluster.told(node, "/postmaster_start_time").await, *before);
+        assert_ne!(
+            cluster.patroni_field(node, "/postmaster_start_time").await,
+            *before
+        );
     }
 }

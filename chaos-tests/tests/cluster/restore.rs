@@ -2,7 +2,7 @@
 
 use crate::health::{await_condition, await_healthy};
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::{Options, TestCluster};
 use matriarch_core::cluster::Code;
 use nix::sys::signal::{Signal, kill};
@@ -73,7 +73,7 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
         node.environment.push(("TZ", "<+14>-14".into()));
         node.start();
     }
-    let first = cluster.await_whole(RETURN_S).await;
+    let first = cluster.await_converged(RETURN_S).await;
     // Health requires the first backup and its test.
     await_healthy(&cluster, first).await;
     assert!(run(&cluster, first, 0, &["status"]).await.contains("last passed"));
@@ -111,13 +111,13 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     old.sql("SET synchronous_commit = local; INSERT INTO t VALUES (0)")
         .await
         .unwrap();
-    cluster.nodes[first].kill_whole();
+    cluster.nodes[first].kill_all();
     for (node, pid) in receivers {
         cluster.nodes[node].postgres.discard_receiver(pid);
     }
     let primary = cluster.await_primary(FAILOVER_S, |node| node != first).await;
     cluster.nodes[first].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     assert!(cluster.nodes[first].log().contains("rewind"));
     let new = &cluster.nodes[primary].postgres;
     new.sql("INSERT INTO t VALUES (1002)").await.unwrap();
@@ -307,7 +307,7 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     // Storage that is no longer mounted is not replaced by an empty repository.
     std::fs::rename(&repository, cluster.dir().join("unmounted")).unwrap();
     std::fs::create_dir(&repository).unwrap();
-    give_to_postgres(&repository);
+    chown_to_postgres(&repository);
     // An automatic backup may be failing in the same way.
     let is_refused = async || {
         run(&cluster, primary, 1, &["backup", "now"])

@@ -9,7 +9,7 @@ use matriarch_chaos::node::Node;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::s3::{self, S3Server};
 use matriarch_chaos::writer::{self, Write};
-use matriarch_chaos::{FORM_S, Options, TestCluster, Writer, plain, processes};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, Writer, plain, processes};
 use matriarch_core::cluster::Code;
 use std::collections::BTreeSet;
 use std::os::unix::fs::OpenOptionsExt;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 async fn start(cluster: &mut TestCluster) -> usize {
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     await_healthy(cluster, primary).await;
     await_idle(cluster, primary).await;
     primary
@@ -25,7 +25,7 @@ async fn start(cluster: &mut TestCluster) -> usize {
 
 /// Checks that every member gives this answer, and that amcheck finds nothing wrong on any.
 async fn expect_everywhere(cluster: &TestCluster, query: &str, answer: &str) {
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     for (n, node) in cluster.nodes.iter().enumerate() {
         if n != primary {
             cluster.await_streaming(n, RETURN_S).await;
@@ -73,7 +73,7 @@ async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
         .map(|process| process.pid)
         .collect();
     checkpointers.iter().copied().for_each(processes::freeze);
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = &cluster.nodes[cluster.await_primary(FAILOVER_S, |node| node != old).await];
 
     tokio::join!(cluster.take_backup(), async {
@@ -109,7 +109,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
         matriarch_chaos::skipped!("mounts need root");
     }
     let mut cluster = if is_spread {
-        crate::external_dirs::spread_out(&addresses, options)
+        crate::external_dirs::with_volumes(&addresses, options)
     } else {
         TestCluster::new(3, options)
     };
@@ -139,7 +139,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     cluster.sql("DROP TABLE u").await;
     // The target is on an earlier timeline, and the copy is inside a mount point.
     cluster.switch_over(first, if first == 2 { 0 } else { 2 }).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster.sql("TRUNCATE t").await;
     cluster.sql("INSERT INTO t VALUES (7)").await;
     run(&cluster, 0, 0, &["edit-config", "--force", "-p", "work_mem=7MB"]).await;
@@ -155,7 +155,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
         (query_copy(&output, COUNT).await, cluster.sql(COUNT).await),
         ("1001".into(), "1".into())
     );
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     cluster.switch_over(primary, 1 - primary % 2).await;
     cluster
         .until("the copy is made again", RETURN_S, async || {
@@ -211,7 +211,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
         );
     }
 
-    let standby = cluster.others(cluster.await_whole(RETURN_S).await)[0];
+    let standby = cluster.others(cluster.await_converged(RETURN_S).await)[0];
     cluster.sql("ALTER SYSTEM SET temp_buffers = '11MB'").await;
     let before = cluster.nodes[standby].log().len();
     run(
@@ -220,7 +220,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
         0,
         &[
             "reinit",
-            &cluster.told(standby, "/patroni/scope").await,
+            &cluster.patroni_field(standby, "/patroni/scope").await,
             &cluster.nodes[standby].name,
             "--force",
         ],
@@ -264,8 +264,8 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     assert_eq!(restore_plainly(&cluster), "1003");
 
     // A new cluster gets the data that was in production at its target, although a restore has given that up.
-    cluster.nodes.iter_mut().for_each(Node::kill_whole);
-    let mut single = TestCluster::new(1, Options::calm());
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
+    let mut single = TestCluster::new(1, Options::long_lease());
     single.use_repository(Some(&format!(
         "  repository: {}/repository\n",
         cluster.dir().display()
@@ -278,16 +278,16 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     });
     single.nodes[0].start();
     let has_rows = async || single.nodes[0].postgres.sql("SELECT sum(id) FROM t").await.ok();
-    assert_eq!(single.find("the restored server", FORM_S, has_rows).await, "7");
+    assert_eq!(single.find("the restored server", STARTUP_S, has_rows).await, "7");
 
     // Its own history does not show which timeline was in production at an earlier time.
     single
-        .until("the cluster is created", FORM_S, async || {
-            single.latest(0, "/config").await.contains("backup_suspended")
+        .until("the cluster is created", STARTUP_S, async || {
+            single.get_latest(0, "/config").await.contains("backup_suspended")
         })
         .await;
     single.configure(0, r#"{"synchronous_mode_strict": false}"#).await;
-    single.await_primary(FORM_S, |_| true).await;
+    single.await_primary(STARTUP_S, |_| true).await;
     run(&single, 0, 0, &["backup", "resume", "--force"]).await;
     let has_backup = async || {
         run(&single, 0, 0, &["procedure", "list"])
@@ -304,7 +304,7 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
-    let mut cluster = TestCluster::new(1, Options::calm());
+    let mut cluster = TestCluster::new(1, Options::long_lease());
     cluster.use_repository(None);
     cluster.nodes[0].start();
     let file = cluster.nodes[0].file().display().to_string();
@@ -314,7 +314,7 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
             .1
             .contains("restore-test")
     };
-    cluster.until("a restore test", FORM_S, is_tested).await;
+    cluster.until("a restore test", STARTUP_S, is_tested).await;
     await_idle(&cluster, 0).await;
     cluster
         .sql("CREATE TABLE t AS SELECT generate_series(1, 1000)")
@@ -354,7 +354,7 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     cluster.nodes[0].start();
     let is_ready = async || {
         let (_, status) = cluster.nodes[0].try_command("restore status").await;
-        status.contains("phase ready") && cluster.is_whole().await
+        status.contains("phase ready") && cluster.is_converged().await
     };
     cluster.until("the copy is ready", RETURN_S, is_ready).await;
     run(&cluster, 0, 0, &["restore", "cutover", "--force"]).await;
@@ -364,7 +364,7 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     // Nor does a failed copy leave anything in the location of a tablespace.
     let place = cluster.dir().join("space");
     std::fs::create_dir(&place).unwrap();
-    matriarch_chaos::cluster::give_to_postgres(&place);
+    matriarch_chaos::cluster::chown_to_postgres(&place);
     cluster
         .sql(&format!("CREATE TABLESPACE s LOCATION '{}'", place.display()))
         .await;
@@ -381,7 +381,7 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
-    let mut options = Options::calm();
+    let mut options = Options::long_lease();
     options.shared_parameters.push("max_prepared_transactions: 2");
     let mut cluster = TestCluster::new(3, options);
     cluster.use_repository(None);
@@ -389,7 +389,7 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     // Without a schedule, no backup follows the restore.
     cluster.edit_files(|text| text.replace("  interval: 1000d", "  interval: 0"));
     for node in &cluster.nodes {
-        node.rest.order("POST", "/reload", "").await;
+        node.rest.request("POST", "/reload", "").await;
     }
 
     // No standby is overwritten for a time behind a gap.
@@ -427,7 +427,7 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     expect_everywhere(&cluster, COUNT, "1").await;
     let (standby, scope) = (
         &cluster.nodes[cluster.others(primary)[0]],
-        cluster.told(0, "/patroni/scope").await,
+        cluster.patroni_field(0, "/patroni/scope").await,
     );
     let before = standby.log().len();
     run(&cluster, 0, 0, &["reinit", &scope, &standby.name, "--force"]).await;
@@ -502,16 +502,16 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
 
     // No failover waits for the repository.
     server.hang(true);
-    lost.nodes[first].kill_whole();
+    lost.nodes[first].kill_all();
     let primary = lost.await_primary(FAILOVER_S, |node| node != first).await;
     lost.sql("INSERT INTO t VALUES (0)").await;
     server.hang(false);
     lost.nodes[first].start();
     await_healthy(&lost, primary).await;
     run(&lost, primary, 0, &["restore", "--to", "latest", "--side-copy"]).await;
-    lost.nodes.iter_mut().for_each(Node::kill_whole);
+    lost.nodes.iter_mut().for_each(Node::kill_all);
 
-    let mut cluster = TestCluster::new(3, Options::calm());
+    let mut cluster = TestCluster::new(3, Options::long_lease());
     cluster.use_repository(Some(&location));
     cluster.edit_files(|text| {
         text.replace("bootstrap:\n", "bootstrap:\n  from_backup: latest\n")
@@ -526,17 +526,17 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
                 .all(|node| node.log().contains("could not decrypt"))
         })
         .await;
-    cluster.nodes.iter_mut().for_each(Node::kill_whole);
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
     cluster.edit_files(|text| text.replace("a-wrong-one", PASSPHRASE));
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     expect_everywhere(
         &cluster,
         "SELECT count(*) || current_setting('work_mem') FROM t",
         "10017MB",
     )
     .await;
-    assert!(cluster.latest(primary, "/config").await.contains("quorum"));
+    assert!(cluster.get_latest(primary, "/config").await.contains("quorum"));
     for node in cluster.others(primary) {
         let log = cluster.nodes[node].log();
         assert!(
@@ -553,14 +553,14 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
     assert_eq!(
         cluster.nodes[primary]
             .rest
-            .order("PUT", "/config", r#"{"ttl": 6}"#)
+            .request("PUT", "/config", r#"{"ttl": 6}"#)
             .await
             .0,
         412
     );
     // The history files of both timelines were not archived.
     cluster.switch_over(primary, cluster.others(primary)[0]).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     run(&cluster, primary, 0, &["backup", "resume", "--force"]).await;
     let has_backup = async || {
         run(&cluster, primary, 0, &["procedure", "list"])
@@ -587,7 +587,7 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
 /// The phase of the restore of the cluster, as a node that answers shows it; empty if none is running.
 async fn phase(cluster: &TestCluster) -> Option<String> {
     for node in &cluster.nodes {
-        let Some((200, body)) = node.rest.latest("/procedures").await else {
+        let Some((200, body)) = node.rest.get_latest("/procedures").await else {
             continue;
         };
         let all: serde_json::Value = serde_json::from_str(&body).unwrap();
@@ -634,7 +634,7 @@ async fn every_node_is_killed_in_every_phase() {
         );
         cluster.sql("INSERT INTO t DEFAULT VALUES").await;
         let (former, rolls_back) = (cluster.sql(COUNT).await, round % 2 == 1);
-        let victim = (cluster.await_whole(RETURN_S).await + role) % 3;
+        let victim = (cluster.await_converged(RETURN_S).await + role) % 3;
         // A killed node may abort the restore by design. The operator then repeats the request, which is not a retry of a failed check.
         let (mut is_killed, mut is_cut_over, began) = (false, false, boot_ns());
         let mut command: Option<tokio::task::JoinHandle<(i32, String)>> = None;
@@ -642,7 +642,7 @@ async fn every_node_is_killed_in_every_phase() {
             assert!(
                 boot_ns() - began < 5 * RETURN_S * 1_000_000_000,
                 "{wanted}, role {role}: {}",
-                cluster.portrait().await
+                cluster.diagnostics().await
             );
             let Some(now) = phase(&cluster).await else {
                 continue;
@@ -650,7 +650,7 @@ async fn every_node_is_killed_in_every_phase() {
             is_cut_over |= matches!(now.as_str(), "exchange" | "serving");
             // In odd rounds the fault comes during the rollback.
             if now == wanted && !is_killed && (!rolls_back || is_cut_over) {
-                cluster.nodes[victim].kill_whole();
+                cluster.nodes[victim].kill_all();
                 cluster.nodes[victim].start();
                 is_killed = true;
             }
@@ -703,15 +703,15 @@ async fn random_moments_have_exactly_the_rows_committed_by_then() {
     let (mut periods, mut given_up) = (Vec::new(), 0..0);
     let (mut target, mut replaced) = (now(), 0);
     for step in 0..6 {
-        client.await_flow(&cluster, 30, FAILOVER_S).await;
+        client.await_writes(&cluster, 30, FAILOVER_S).await;
         let from = now();
-        client.await_flow(&cluster, 300, FAILOVER_S).await;
-        let primary = cluster.await_whole(RETURN_S).await;
+        client.await_writes(&cluster, 300, FAILOVER_S).await;
+        let primary = cluster.await_converged(RETURN_S).await;
         match step {
             1 => target = now(),
             3 => {
                 periods.push((from, now().0, given_up.clone()));
-                replaced = cluster.told(primary, "/timeline").await.parse().unwrap();
+                replaced = cluster.patroni_field(primary, "/timeline").await.parse().unwrap();
                 await_idle(&cluster, 0).await;
                 run(
                     &cluster,
@@ -721,19 +721,19 @@ async fn random_moments_have_exactly_the_rows_committed_by_then() {
                 )
                 .await;
                 given_up = target.0..u64::MAX;
-                cluster.await_whole(RETURN_S).await;
+                cluster.await_converged(RETURN_S).await;
                 run(&cluster, 0, 0, &["restore", "finish", "--force"]).await;
                 continue;
             }
             _ => {}
         }
-        cluster.nodes[primary].kill_whole();
+        cluster.nodes[primary].kill_all();
         cluster.await_primary(FAILOVER_S, |node| node != primary).await;
         cluster.nodes[primary].start();
-        cluster.await_whole(RETURN_S).await;
+        cluster.await_converged(RETURN_S).await;
         periods.push((from, now().0, given_up.clone()));
     }
-    client.await_flow(&cluster, 30, FAILOVER_S).await;
+    client.await_writes(&cluster, 30, FAILOVER_S).await;
     let writes = client.stop().await;
     let cutover = writes
         .iter()

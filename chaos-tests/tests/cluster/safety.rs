@@ -1,10 +1,10 @@
 //! Whoever reaches a port, or has an account in the database, owns nothing: the rows of SECURITY.md that need a cluster.
 
 use crate::certificates::{Authority, RAFT_FILES};
-use crate::members::laid_out_with;
+use crate::members::new_cluster_with;
 use crate::{RETURN_S, matriarch};
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, processes};
 use nix::sys::signal::Signal;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
@@ -40,12 +40,12 @@ async fn postgresql_and_scripts_inherit_no_capabilities() {
     };
     let cluster = TestCluster::new(1, options);
     let node = &cluster.nodes[0];
-    let tell = node.dir.join("tell");
-    std::fs::write(&tell, script).unwrap();
+    let script_path = node.dir.join("tell");
+    std::fs::write(&script_path, script).unwrap();
     let ids = format!("{uid}:{gid}");
     let dir = node.dir.display().to_string();
     for words in [
-        ["chmod", "755", &tell.display().to_string()],
+        ["chmod", "755", &script_path.display().to_string()],
         ["chown", "-R", &ids],
     ] {
         let mut command = Command::new(words[0]);
@@ -68,15 +68,15 @@ async fn postgresql_and_scripts_inherit_no_capabilities() {
         .spawn()
         .unwrap();
     let pid = i32::try_from(daemon.id()).unwrap();
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     node.postgres.sql("SELECT pg_switch_wal()").await.unwrap();
-    let told =
+    let status_of =
         |name: &str| std::fs::read_to_string(node.dir.join(format!("{name}.status"))).unwrap_or_default();
     cluster
-        .until("both scripts", FORM_S, async || {
+        .until("both scripts", STARTUP_S, async || {
             ["archive", "on_start"]
                 .iter()
-                .all(|name| told(name).contains("CapEff:"))
+                .all(|name| status_of(name).contains("CapEff:"))
         })
         .await;
     let of = |pid: i32| capabilities(&std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap());
@@ -84,7 +84,7 @@ async fn postgresql_and_scripts_inherit_no_capabilities() {
     assert_ne!(of(node.guard_pid().unwrap()), "", "and its guard");
     assert_eq!(of(node.postgres.postmaster_pid().unwrap()), "");
     for name in ["archive", "on_start"] {
-        assert_eq!(capabilities(&told(name)), "", "{name}");
+        assert_eq!(capabilities(&status_of(name)), "", "{name}");
     }
     processes::send(pid, Signal::SIGTERM);
     tokio::task::spawn_blocking(move || daemon.wait())
@@ -95,21 +95,21 @@ async fn postgresql_and_scripts_inherit_no_capabilities() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_for_another_node_is_forwarded_to_it() {
-    let cluster = TestCluster::grown(2, Options::calm()).await;
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
+    let cluster = TestCluster::start(2, Options::long_lease()).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
     let other = cluster.others(primary)[0];
-    cluster.await_streaming(other, FORM_S).await;
+    cluster.await_streaming(other, STARTUP_S).await;
     let name = &cluster.nodes[other].name;
     let before = cluster.nodes[other].postgres.postmaster_pid();
     let path = format!("/members/{name}/restart");
-    let (status, said) = cluster.nodes[primary].rest.order("POST", &path, "{}").await;
-    assert_eq!(status, 200, "{said}");
+    let (status, output) = cluster.nodes[primary].rest.request("POST", &path, "{}").await;
+    assert_eq!(status, 200, "{output}");
     assert_ne!(cluster.nodes[other].postgres.postmaster_pid(), before);
-    let (status, said) = cluster.nodes[primary]
+    let (status, output) = cluster.nodes[primary]
         .rest
-        .order("POST", "/members/nobody/restart", "{}")
+        .request("POST", "/members/nobody/restart", "{}")
         .await;
-    assert!(status == 404 && said.contains("nobody"), "{status} {said}");
+    assert!(status == 404 && output.contains("nobody"), "{status} {output}");
     let passed_on = format!("request forwarded by {}", cluster.nodes[primary].name);
     assert!(cluster.nodes[other].log().contains(&passed_on));
 }
@@ -122,9 +122,9 @@ async fn commands_cannot_be_set_through_the_api_when_dynamic_commands_is_false()
         shared_parameters: vec!["search_path: owned"],
         ..Options::default()
     };
-    let cluster = TestCluster::grown(1, options).await;
+    let cluster = TestCluster::start(1, options).await;
     let node = &cluster.nodes[0];
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     // The node also ignores such a setting if the dynamic configuration has it already.
     assert_ne!(node.postgres.sql("SHOW search_path").await.unwrap(), "owned");
     for change in [
@@ -137,26 +137,26 @@ async fn commands_cannot_be_set_through_the_api_when_dynamic_commands_is_false()
         r#"{"slots": {"owned": {"database": "postgres", "plugin": "/tmp/owned.so"}}}"#,
         r#"{"standby_cluster": {"create_replica_methods": ["/tmp/owned"]}}"#,
     ] {
-        let (status, said) = node.rest.order("PATCH", "/config", change).await;
+        let (status, output) = node.rest.request("PATCH", "/config", change).await;
         assert!(
-            status == 422 && said.contains("dynamic_commands"),
-            "{status} {said}"
+            status == 422 && output.contains("dynamic_commands"),
+            "{status} {output}"
         );
     }
-    let (status, said) = node
+    let (status, output) = node
         .rest
-        .order(
+        .request(
             "PATCH",
             "/config",
             r#"{"postgresql": {"parameters": {"work_mem": "5MB"}}}"#,
         )
         .await;
-    assert_eq!(status, 200, "{said}");
+    assert_eq!(status, 200, "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secrets_in_the_dynamic_configuration_reach_no_log_or_status() {
-    let cluster = TestCluster::grown(1, Options::calm()).await;
+    let cluster = TestCluster::start(1, Options::long_lease()).await;
     let node = &cluster.nodes[0];
     for (section, expected) in [
         (r#""parameters": {"app.encryption_key": "hunter2"}"#, 200),
@@ -167,7 +167,7 @@ async fn secrets_in_the_dynamic_configuration_reach_no_log_or_status() {
         (r#""pg_hba": ["host all all all md5 hunter2 a=b"]"#, 422),
     ] {
         let change = format!(r#"{{"postgresql": {{{section}}}}}"#);
-        let (status, text) = node.rest.order("PATCH", "/config", &change).await;
+        let (status, text) = node.rest.request("PATCH", "/config", &change).await;
         assert!(status == expected && text.contains("hunter2"), "{status} {text}");
     }
     let (_, shown) = matriarch(&["-c", node.file().to_str().unwrap(), "show-config"]).await;
@@ -216,7 +216,7 @@ async fn a_superuser_cannot_make_the_proxy_use_a_key_of_root() {
     cluster
         .until(
             "neither the daemon nor the proxy reads the file",
-            FORM_S,
+            STARTUP_S,
             is_denied,
         )
         .await;
@@ -234,8 +234,8 @@ fn change_password(node: &Node, password: Option<&str>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_peers_password_is_changed_while_the_cluster_runs() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let reloads = |cluster: &TestCluster, count: usize| {
         let has = |node: &Node| node.log().matches("reloaded the configuration file").count() == count;
@@ -254,7 +254,7 @@ async fn the_peers_password_is_changed_while_the_cluster_runs() {
     let other = cluster.others(primary)[0];
     cluster.nodes[other].kill_daemon();
     cluster.nodes[other].start();
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     assert_eq!(cluster.nodes[primary].postgres.postmaster_pid(), postmaster);
 }
 
@@ -262,15 +262,15 @@ async fn the_peers_password_is_changed_while_the_cluster_runs() {
 async fn a_certificate_alone_does_not_grant_membership() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),
-        ..Options::calm()
+        ..Options::long_lease()
     };
-    let mut cluster = laid_out_with(4, options);
+    let mut cluster = new_cluster_with(4, options);
     Authority::new().certify(&cluster, 300);
     cluster.nodes.iter().for_each(|node| change_password(node, None));
     (0..3).for_each(|node| cluster.nodes[node].start());
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
     cluster
-        .until("three members", FORM_S, async || {
+        .until("three members", STARTUP_S, async || {
             let document = cluster.nodes[primary].rest.get_json("/cluster").await;
             document.is_some_and(|document| document["members"].as_array().is_some_and(|all| all.len() == 3))
         })
@@ -278,33 +278,33 @@ async fn a_certificate_alone_does_not_grant_membership() {
     cluster.nodes[3].start();
     let refused = "node4 is not a member of this cluster";
     cluster
-        .until("the refusal", FORM_S, async || {
+        .until("the refusal", STARTUP_S, async || {
             (0..3).any(|node| cluster.nodes[node].log().contains(refused))
         })
         .await;
     let file = cluster.nodes[primary].file();
-    let (code, said) = matriarch(&["-c", file.to_str().unwrap(), "member", "add", "node4"]).await;
-    assert_eq!(code, 0, "{said}");
-    cluster.await_streaming(3, FORM_S).await;
+    let (code, output) = matriarch(&["-c", file.to_str().unwrap(), "member", "add", "node4"]).await;
+    assert_eq!(code, 0, "{output}");
+    cluster.await_streaming(3, STARTUP_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_partner_is_refused_after_a_reload() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),
-        ..Options::calm()
+        ..Options::long_lease()
     };
-    let mut cluster = laid_out_with(3, options);
+    let mut cluster = new_cluster_with(3, options);
     Authority::new().certify(&cluster, 300);
     cluster.nodes.iter().for_each(|node| change_password(node, None));
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     let (ip, port) = cluster.nodes[2].peer_addr();
-    cluster.begin_without(2).await;
-    cluster.await_primary(FORM_S, |_| true).await;
+    cluster.bootstrap_without(2).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     for node in &cluster.nodes[..2] {
         let text = std::fs::read_to_string(node.file()).unwrap();
         std::fs::write(node.file(), text.replace(&format!(", '{ip}:{port}'"), "")).unwrap();
-        assert_eq!(node.rest.order("POST", "/reload", "").await.0, 202);
+        assert_eq!(node.rest.request("POST", "/reload", "").await.0, 202);
     }
     cluster.nodes[2].start();
     let is_refused = async || {
@@ -332,10 +332,10 @@ async fn log_in(at: SocketAddr, from: Ipv4Addr, parameters: &[&str]) -> (TcpStre
         .write_all(&[preface, length.to_be_bytes().to_vec(), body].concat())
         .await
         .unwrap();
-    let mut said = vec![0; 1_000];
-    let read = tokio::time::timeout(Duration::from_secs(FORM_S), stream.read(&mut said)).await;
-    said.truncate(read.expect("an answer").unwrap_or(0));
-    (stream, said)
+    let mut output = vec![0; 1_000];
+    let read = tokio::time::timeout(Duration::from_secs(STARTUP_S), stream.read(&mut output)).await;
+    output.truncate(read.expect("an answer").unwrap_or(0));
+    (stream, output)
 }
 
 /// Starts one node whose proxy accepts PROXY headers from the network `balancers`, and returns the proxy's address as well.
@@ -347,11 +347,13 @@ async fn behind(balancers: &str) -> (TestCluster, SocketAddr) {
         network: "all",
         ..Options::default()
     };
-    let cluster = TestCluster::grown(1, options).await;
-    cluster.await_primary(FORM_S, |_| true).await;
+    let cluster = TestCluster::start(1, options).await;
+    cluster.await_primary(STARTUP_S, |_| true).await;
     let at = SocketAddr::from((cluster.nodes[0].ip, 5_000));
     cluster
-        .until("the proxy", FORM_S, async || TcpStream::connect(at).await.is_ok())
+        .until("the proxy", STARTUP_S, async || {
+            TcpStream::connect(at).await.is_ok()
+        })
         .await;
     (cluster, at)
 }
@@ -373,13 +375,18 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
         .await
         .unwrap();
     let superuser = ["user", "dba", "database", "postgres"];
-    let (_, said) = log_in(at, here, &superuser).await;
-    assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
-    let (_, said) = log_in(at, away, &["user", "app", "replication", "true"]).await;
-    assert!(
-        String::from_utf8_lossy(&said).contains("replication"),
+    let (_, output) = log_in(at, here, &superuser).await;
+    assert_eq!(
+        output.first(),
+        Some(&b'R'),
         "{}",
-        String::from_utf8_lossy(&said)
+        String::from_utf8_lossy(&output)
+    );
+    let (_, output) = log_in(at, away, &["user", "app", "replication", "true"]).await;
+    assert!(
+        String::from_utf8_lossy(&output).contains("replication"),
+        "{}",
+        String::from_utf8_lossy(&output)
     );
     // More than the server has room for, and none of them answers.
     let mut silent = tokio::task::JoinSet::new();
@@ -387,10 +394,20 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
         let from = Ipv4Addr::new(192, 0, 2, 100 + number % 8);
         silent.spawn(async move { log_in(at, from, &["user", "app", "database", "postgres"]).await });
     }
-    let (_, said) = log_in(at, here, &superuser).await;
-    assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
-    let (_, said) = log_in(at, away, &["user", "app", "database", "postgres"]).await;
-    assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
+    let (_, output) = log_in(at, here, &superuser).await;
+    assert_eq!(
+        output.first(),
+        Some(&b'R'),
+        "{}",
+        String::from_utf8_lossy(&output)
+    );
+    let (_, output) = log_in(at, away, &["user", "app", "database", "postgres"]).await;
+    assert_eq!(
+        output.first(),
+        Some(&b'R'),
+        "{}",
+        String::from_utf8_lossy(&output)
+    );
     node.postgres.sql("SELECT 1").await.expect("the server has room");
     for (_, answer) in silent.join_all().await {
         let answer = String::from_utf8_lossy(&answer);

@@ -81,8 +81,8 @@ fn codes(cluster: &TestCluster, of_one: usize, one: &str, others: &str) -> Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoin() {
-    let mut cluster = TestCluster::three().await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start_default().await;
+    let old = cluster.await_converged(RETURN_S).await;
     let guide = cluster.others(old)[0];
     cluster
         .until("the alert script is content", RETURN_S, async || {
@@ -119,7 +119,7 @@ async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoi
             })
             .await;
     }
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     cluster
         .until(
@@ -144,7 +144,7 @@ async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoi
         });
     assert_eq!(probes, expected);
     cluster.nodes[old].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster
         .until("the alert script is content again", RETURN_S, async || {
             bash(&cluster, guide, ALERT, "").await == row(&cluster, new)

@@ -1,14 +1,14 @@
 //! An operator changes settings: they reach PostgreSQL on every node, a restart is asked for and not imposed.
 
 use crate::{Clients, RETURN_S};
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 use std::collections::BTreeMap;
 
 /// A restart waits for checkpoint, stop and start.
 const RESTART_S: u64 = 60;
 
-async fn asked(cluster: &TestCluster, node: usize, method: &str, path: &str, body: &str) -> (u16, String) {
-    cluster.nodes[node].rest.order(method, path, body).await
+async fn request(cluster: &TestCluster, node: usize, method: &str, path: &str, body: &str) -> (u16, String) {
+    cluster.nodes[node].rest.request(method, path, body).await
 }
 
 async fn await_setting(cluster: &TestCluster, name: &str, value: &str) {
@@ -45,7 +45,7 @@ async fn await_pending(cluster: &TestCluster, waits: impl Fn(usize) -> bool) {
 async fn postmasters(cluster: &TestCluster) -> Vec<String> {
     let mut all = Vec::new();
     for node in 0..cluster.nodes.len() {
-        all.push(cluster.told(node, "/postmaster_start_time").await);
+        all.push(cluster.patroni_field(node, "/postmaster_start_time").await);
     }
     all
 }
@@ -67,12 +67,12 @@ async fn await_kept(cluster: &TestCluster, config: &str) {
 /// Scripts send back whole configurations; what is not theirs to choose stands in them and changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_local_parameters_in_the_dynamic_configuration_are_accepted_and_ignored() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let port = cluster.nodes[primary].postgres.sql("SHOW port").await.unwrap();
     let change = r#"{"postgresql":{"parameters":{"port":1,"listen_addresses":"nowhere","cluster_name":"x","hot_standby":"off",
         "work_mem":"5MB"}}}"#;
-    let (status, text) = asked(&cluster, primary, "PATCH", "/config", change).await;
+    let (status, text) = request(&cluster, primary, "PATCH", "/config", change).await;
     assert_eq!(status, 200, "{text}");
     await_setting(&cluster, "work_mem", "5MB").await;
     await_setting(&cluster, "hot_standby", "on").await;
@@ -83,25 +83,25 @@ async fn node_local_parameters_in_the_dynamic_configuration_are_accepted_and_ign
         .until(line, 20, async || cluster.nodes[primary].log().contains(line))
         .await;
     let again = cluster.others(primary)[0];
-    let answer = asked(&cluster, again, "POST", "/restart", "{}").await;
+    let answer = request(&cluster, again, "POST", "/restart", "{}").await;
     assert_eq!(answer, (200, "restarted successfully".to_owned()));
-    cluster.await_whole(RESTART_S).await;
+    cluster.await_converged(RESTART_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
     let before = postmasters(&cluster).await;
 
     let change = r#"{"postgresql":{"parameters":{"work_mem":"5MB"}}}"#;
-    let (status, body) = asked(&cluster, replica, "PATCH", "/config", change).await;
+    let (status, body) = request(&cluster, replica, "PATCH", "/config", change).await;
     assert_eq!(status, 200, "{body}");
     assert!(body.contains(r#""work_mem": "5MB""#), "{body}");
     await_setting(&cluster, "work_mem", "5MB").await;
     assert_eq!(
-        asked(&cluster, replica, "PATCH", "/config", change).await,
+        request(&cluster, replica, "PATCH", "/config", change).await,
         (200, body.clone())
     );
     await_kept(&cluster, &body).await;
@@ -115,15 +115,22 @@ async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
         ),
         (r#"{"ttl":0.6}"#, "ttl"),
     ] {
-        let (status, text) = asked(&cluster, primary, "PATCH", "/config", wrong).await;
+        let (status, text) = request(&cluster, primary, "PATCH", "/config", wrong).await;
         assert_eq!(status, 422, "{wrong}: {text}");
         assert!(text.contains(why), "{wrong}: {text}");
     }
-    assert_eq!(cluster.latest(primary, "/config").await, body, "nothing changed");
+    assert_eq!(
+        cluster.get_latest(primary, "/config").await,
+        body,
+        "nothing changed"
+    );
 
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let change = r#"{"postgresql":{"parameters":{"max_connections":70}}}"#;
-    assert_eq!(asked(&cluster, primary, "PATCH", "/config", change).await.0, 200);
+    assert_eq!(
+        request(&cluster, primary, "PATCH", "/config", change).await.0,
+        200
+    );
     await_pending(&cluster, |_| true).await;
     assert_eq!(
         postmasters(&cluster).await,
@@ -132,33 +139,33 @@ async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
     );
 
     assert_eq!(
-        asked(&cluster, replica, "POST", "/restart", r#"{"role":"primary"}"#).await,
+        request(&cluster, replica, "POST", "/restart", r#"{"role":"primary"}"#).await,
         (503, "restart conditions are not satisfied".to_owned())
     );
     for node in cluster.others(primary).into_iter().chain([primary]) {
-        let done = asked(&cluster, node, "POST", "/restart", r#"{"restart_pending":true}"#).await;
+        let done = request(&cluster, node, "POST", "/restart", r#"{"restart_pending":true}"#).await;
         assert_eq!(
             done,
             (200, "restarted successfully".to_owned()),
             "{}",
-            cluster.portrait().await
+            cluster.diagnostics().await
         );
     }
     await_pending(&cluster, |_| false).await;
     await_setting(&cluster, "max_connections", "70").await;
     assert_eq!(
-        cluster.await_whole(RESTART_S).await,
+        cluster.await_converged(RESTART_S).await,
         primary,
         "primacy did not move"
     );
-    crowd.await_flow(&cluster).await;
-    let (verdict, _) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    let (verdict, _) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
     let node = &cluster.nodes[replica];
@@ -180,7 +187,7 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
         })
         .await;
     std::fs::write(node.file(), "scope: [\n").unwrap();
-    let (status, text) = asked(&cluster, replica, "POST", "/reload", "").await;
+    let (status, text) = request(&cluster, replica, "POST", "/reload", "").await;
     assert!(
         status == 202
             && text.starts_with("could not reload the configuration: ")
@@ -191,11 +198,11 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
 
     let schedule = r#"{"schedule":"2099-01-01T00:00+00","postgres_version":"99.1"}"#;
     assert_eq!(
-        asked(&cluster, replica, "POST", "/restart", schedule).await.0,
+        request(&cluster, replica, "POST", "/restart", schedule).await.0,
         202
     );
     assert_eq!(
-        asked(&cluster, replica, "POST", "/restart", schedule).await.0,
+        request(&cluster, replica, "POST", "/restart", schedule).await.0,
         409
     );
     cluster
@@ -204,20 +211,20 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
                 == Some("2099-01-01T00:00:00+00:00")
         })
         .await;
-    assert_eq!(asked(&cluster, replica, "DELETE", "/restart", "").await.0, 200);
-    assert_eq!(asked(&cluster, replica, "DELETE", "/restart", "").await.0, 404);
+    assert_eq!(request(&cluster, replica, "DELETE", "/restart", "").await.0, 200);
+    assert_eq!(request(&cluster, replica, "DELETE", "/restart", "").await.0, 404);
 
     assert_eq!(
-        asked(&cluster, primary, "POST", "/reinitialize", "").await,
+        request(&cluster, primary, "POST", "/reinitialize", "").await,
         (503, "I am the leader, can not reinitialize".to_owned())
     );
-    let before = Some(cluster.told(replica, "/postmaster_start_time").await);
+    let before = Some(cluster.patroni_field(replica, "/postmaster_start_time").await);
     assert_eq!(
-        asked(&cluster, replica, "POST", "/reinitialize", "").await,
+        request(&cluster, replica, "POST", "/reinitialize", "").await,
         (200, "reinitialize started".to_owned())
     );
     cluster
-        .until("another postmaster that streams", FORM_S, async || {
+        .until("another postmaster that streams", STARTUP_S, async || {
             let now = node.rest.patroni("/postmaster_start_time").await;
             now.is_some() && now != before && node.rest.is_streaming().await
         })
@@ -228,16 +235,16 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
 /// Each through another node, at once and again and again: who is told 200 has changed it, who is told 409 has not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_configuration_changes_are_each_applied_or_refused() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     cluster.await_primary(20, |_| true).await;
     let (mut expected, mut unknown) = (BTreeMap::new(), Vec::new());
     for round in 0..10 {
         let change = |node: usize| format!(r#"{{"app": {{"round{round}-node{node}": 1}}}}"#);
         let bodies = [change(0), change(1), change(2)];
         let (a, b, c) = tokio::join!(
-            asked(&cluster, 0, "PATCH", "/config", &bodies[0]),
-            asked(&cluster, 1, "PATCH", "/config", &bodies[1]),
-            asked(&cluster, 2, "PATCH", "/config", &bodies[2]),
+            request(&cluster, 0, "PATCH", "/config", &bodies[0]),
+            request(&cluster, 1, "PATCH", "/config", &bodies[1]),
+            request(&cluster, 2, "PATCH", "/config", &bodies[2]),
         );
         for (node, (status, text)) in [a, b, c].into_iter().enumerate() {
             match status {
@@ -256,7 +263,7 @@ async fn concurrent_configuration_changes_are_each_applied_or_refused() {
         "somebody wins in every round: {expected:?} {unknown:?}"
     );
     assert!(expected.len() >= 5, "hardly anything was changed: {unknown:?}");
-    let newest = cluster.latest(0, "/config").await;
+    let newest = cluster.get_latest(0, "/config").await;
     await_kept(&cluster, &newest).await;
     let mut config: serde_json::Value = serde_json::from_str(&newest).unwrap();
     for change in unknown {
@@ -268,18 +275,18 @@ async fn concurrent_configuration_changes_are_each_applied_or_refused() {
 /// Whoever asks for the latest is not shown a node's view of a heartbeat ago.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_configuration_change_through_one_node_is_visible_through_the_others() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
+    let cluster = TestCluster::start(3, Options::long_lease()).await;
     cluster.await_primary(20, |_| true).await;
     for round in 0..30 {
         let change = format!(r#"{{"app": {{"round": {round}}}}}"#);
         cluster.configure(round % 3, &change).await;
         for node in 0..cluster.nodes.len() {
             let shown = cluster.find("what is the latest", 20, async || {
-                let begun = matriarch_base::clock::boot_ns();
-                let text = cluster.latest(node, "/config").await;
+                let started = matriarch_base::clock::boot_ns();
+                let text = cluster.get_latest(node, "/config").await;
                 let config: serde_json::Value = serde_json::from_str(&text).unwrap();
                 // A node that hears of no leader for so long shows what it has.
-                let gave_up = matriarch_base::clock::boot_ns() - begun >= 1_000_000_000;
+                let gave_up = matriarch_base::clock::boot_ns() - started >= 1_000_000_000;
                 let shown = &config["app"]["round"];
                 (*shown == round || !gave_up).then(|| shown.clone())
             });

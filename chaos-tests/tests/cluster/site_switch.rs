@@ -5,7 +5,7 @@ use crate::standby_cluster::standby_leader;
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, processes};
 use matriarch_core::cluster::Code;
 use std::path::Path;
 
@@ -48,7 +48,7 @@ fn demote_to(cluster: &TestCluster) -> String {
 }
 
 async fn sql(cluster: &TestCluster, statement: &str) {
-    let primary = cluster.await_primary(FORM_S, |_| true).await;
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
     cluster.nodes[primary].postgres.sql(statement).await.unwrap();
 }
 
@@ -63,21 +63,23 @@ async fn has(cluster: &TestCluster, rows: &str) {
                 == Ok(rows)
         };
         cluster
-            .until(&format!("rows {rows} on {}", node.name), FORM_S, found)
+            .until(&format!("rows {rows} on {}", node.name), STARTUP_S, found)
             .await;
     }
 }
 
 async fn leader(cluster: &TestCluster) -> &Node {
     &cluster.nodes[cluster
-        .find("a standby leader", FORM_S, async || standby_leader(cluster).await)
+        .find("a standby leader", STARTUP_S, async || {
+            standby_leader(cluster).await
+        })
         .await]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_one_of_two_clusters_accepts_writes_and_none_discards_acknowledged_commits() {
     let options = || Options::synchronous("quorum").with("synchronous_mode_strict: true");
-    let mut a = TestCluster::grown(3, options()).await;
+    let mut a = TestCluster::start(3, options()).await;
     sql(&a, "CREATE TABLE rows AS SELECT 1 AS id").await;
     let section = format!(
         "standby_cluster: {{host: '{}', port: {POSTGRES_PORT}}}",
@@ -139,7 +141,7 @@ async fn a_token_is_valid_once(a: &TestCluster, b: &TestCluster) {
             0,
         )
         .await;
-        to.await_whole(FORM_S).await;
+        to.await_converged(STARTUP_S).await;
         leader(from).await;
     }
     has(b, "1").await;
@@ -148,7 +150,7 @@ async fn a_token_is_valid_once(a: &TestCluster, b: &TestCluster) {
 
 /// Only the standby cluster receives a commit, which is therefore not acknowledged; then the primary fails.
 async fn unacknowledged_wal_is_rewound(a: &mut TestCluster, b: &TestCluster) {
-    let primary = a.await_whole(FORM_S).await;
+    let primary = a.await_converged(STARTUP_S).await;
     let server = &a.nodes[primary].postgres;
     let senders = server.sql(
         "SELECT string_agg(pid::text, ' ') FROM pg_stat_replication WHERE application_name NOT LIKE '%(far)'",
@@ -162,7 +164,7 @@ async fn unacknowledged_wal_is_rewound(a: &mut TestCluster, b: &TestCluster) {
         answer = server.sql("INSERT INTO rows VALUES (99)") => panic!("the commit did not wait: {answer:?}"),
         () = has(b, "1 99") => {}
     }
-    a.nodes[primary].kill_whole();
+    a.nodes[primary].kill_all();
     a.await_primary(FAILOVER_S, |node| node != primary).await;
     a.nodes[primary].start();
     sql(a, "INSERT INTO rows VALUES (2)").await;
@@ -189,12 +191,12 @@ async fn starts_as_standby(cluster: &mut TestCluster) {
 }
 
 async fn a_lost_site_stays_closed(a: &mut TestCluster, b: &mut TestCluster) {
-    a.await_whole(FORM_S).await;
-    b.nodes.iter_mut().for_each(Node::kill_whole);
+    a.await_converged(STARTUP_S).await;
+    b.nodes.iter_mut().for_each(Node::kill_all);
     sql(a, "INSERT INTO rows VALUES (3)").await;
     await_condition(a, 0, 1, Code::StandbyClusterUnreachable).await;
     a.nodes.iter().for_each(Node::freeze_daemon);
-    a.nodes.iter_mut().for_each(Node::kill_whole);
+    a.nodes.iter_mut().for_each(Node::kill_all);
     starts_as_standby(b).await;
     run(&b.nodes[0], "promote-cluster --without-token --force", 0).await;
     sql(b, "INSERT INTO rows VALUES (4)").await;
@@ -225,7 +227,7 @@ async fn a_stopped_site_is_demoted(lost: &mut TestCluster, other: &mut TestClust
     lost.nodes
         .iter_mut()
         .chain(&mut other.nodes)
-        .for_each(Node::kill_whole);
+        .for_each(Node::kill_all);
     for node in &lost.nodes {
         run(node, &demote, 0).await;
     }

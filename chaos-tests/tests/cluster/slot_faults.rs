@@ -1,15 +1,15 @@
 //! Permanent replication slots that are broken, invalidated or lost.
 
 use crate::{RETURN_S, matriarch};
-use matriarch_chaos::{FORM_S, Options, TestCluster, plain};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain};
 
 const LOGICAL: &str = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
 
-async fn grown(nodes: usize) -> (TestCluster, usize) {
-    let mut options = Options::short_log().with("loop_wait: 2");
+async fn start_cluster(nodes: usize) -> (TestCluster, usize) {
+    let mut options = Options::low_wal_retention().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
-    let cluster = TestCluster::grown(nodes, options).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let cluster = TestCluster::start(nodes, options).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     (cluster, primary)
 }
 
@@ -41,20 +41,22 @@ pub(super) async fn await_copies(cluster: &TestCluster, primary: usize) {
                 return false;
             }
         }
-        let document = cluster.latest(primary, "/cluster").await;
+        let document = cluster.get_latest(primary, "/cluster").await;
         document.matches("\"streaming\"").count() == 2 && !document.contains("slot-missing")
     };
-    cluster.until("the copies are usable", FORM_S, has_copies).await;
+    cluster
+        .until("the copies are usable", STARTUP_S, has_copies)
+        .await;
 }
 
 async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown: bool) {
-    let fits = async || cluster.latest(node, "/cluster").await.contains(words) == is_shown;
-    cluster.until(words, RETURN_S, fits).await;
+    let accept = async || cluster.get_latest(node, "/cluster").await.contains(words) == is_shown;
+    cluster.until(words, RETURN_S, accept).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_slot_does_not_block_the_others() {
-    let (cluster, primary) = grown(1).await;
+    let (cluster, primary) = start_cluster(1).await;
     let broken = LOGICAL.replace("postgres", "nowhere");
     set_slots(
         &cluster,
@@ -80,7 +82,7 @@ async fn a_broken_slot_does_not_block_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_slot_of_an_idle_cluster_is_copied_before_its_consumer_starts() {
-    let (cluster, primary) = grown(2).await;
+    let (cluster, primary) = start_cluster(2).await;
     set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_slots(&cluster, 1 - primary, "cdc").await;
 
@@ -100,7 +102,7 @@ async fn a_new_slot_of_an_idle_cluster_is_copied_before_its_consumer_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
-    let (cluster, old) = grown(2).await;
+    let (cluster, old) = start_cluster(2).await;
     let new = 1 - old;
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await;
     set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;
@@ -165,12 +167,12 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_standby_is_restarted_for_a_slot_whose_creation_waits_for_a_transaction() {
-    let (cluster, primary) = grown(2).await;
+    let (cluster, primary) = start_cluster(2).await;
     let standby = 1 - primary;
     let open = crate::promotion::session(&cluster.nodes[primary], "BEGIN; SELECT txid_current()").await;
     set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
-    let begun = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
-    let has_begun = async || cluster.nodes[primary].postgres.sql(begun).await.as_deref() == Ok("1");
+    let started = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let has_begun = async || cluster.nodes[primary].postgres.sql(started).await.as_deref() == Ok("1");
     cluster.until("the creation has begun", RETURN_S, has_begun).await;
     // Each physical slot shows that the standby has maintained its slots once more.
     for (name, all) in [("one", "one"), ("two", "one two")] {
@@ -184,7 +186,7 @@ async fn no_standby_is_restarted_for_a_slot_whose_creation_waits_for_a_transacti
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
-    let (cluster, old) = grown(3).await;
+    let (cluster, old) = start_cluster(3).await;
     let new = cluster.others(old)[0];
     // A slot that the primary cannot create prevents nothing.
     let broken = LOGICAL.replace("postgres", "nowhere");
@@ -198,17 +200,20 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     .await;
     sql(old, "SELECT pg_switch_wal(); CHECKPOINT").await;
     let name = |node: usize| &cluster.nodes[node].name;
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     // The standby may begin a restart for the slot at any time, and refuses requests meanwhile.
     cluster.retry_request(new, "POST", "/reinitialize", "{}").await;
     let is_cloned = async || cluster.nodes[new].log().matches("copying the data").count() > 1;
     cluster.until("the standby is cloned", RETURN_S, is_cloned).await;
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
 
     // The slot stands before the clone's first WAL, and its consumer does not advance.
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(new));
     let is_refused = async || {
-        let (status, text) = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+        let (status, text) = cluster.nodes[old]
+            .rest
+            .request("POST", "/switchover", &body)
+            .await;
         assert_eq!(status, 412, "{text}");
         text.contains("no usable copy of the logical replication slot cdc")
     };
@@ -221,10 +226,10 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
         sql(old, "INSERT INTO changes VALUES (1); CHECKPOINT").await;
         sql(old, take).await;
         // A standby that is restarting for the slot reports nothing about it.
-        let document = cluster.latest(old, "/cluster").await;
+        let document = cluster.get_latest(old, "/cluster").await;
         document.matches("\"streaming\"").count() == 2 && !document.contains("slot-missing")
     };
-    cluster.until("the copy is usable", FORM_S, has_copy).await;
+    cluster.until("the copy is usable", STARTUP_S, has_copy).await;
     sql(old, "INSERT INTO changes VALUES (2)").await;
     // It stays usable through a restart, although the consumer rests.
     cluster.retry_request(new, "POST", "/restart", "").await;
@@ -234,7 +239,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_detects_a_slot_just_dropped_on_the_candidate() {
-    let (cluster, old) = grown(3).await;
+    let (cluster, old) = start_cluster(3).await;
     let new = cluster.others(old)[0];
     set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_copies(&cluster, old).await;
@@ -243,7 +248,10 @@ async fn a_switchover_detects_a_slot_just_dropped_on_the_candidate() {
     let _ = cluster.nodes[new].postgres.sql(drop).await;
     let name = |node: usize| &cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(new));
-    let (status, text) = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let (status, text) = cluster.nodes[old]
+        .rest
+        .request("POST", "/switchover", &body)
+        .await;
     assert!([200, 412].contains(&status), "{status}: {text}");
     let primary = cluster.await_primary(RETURN_S, |_| true).await;
     let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
@@ -255,11 +263,11 @@ async fn a_switchover_detects_a_slot_just_dropped_on_the_candidate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
-    let (mut cluster, primary) = grown(3).await;
+    let (mut cluster, primary) = start_cluster(3).await;
     let standby = cluster.others(primary)[0];
     set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_copies(&cluster, primary).await;
-    cluster.nodes[standby].kill_whole();
+    cluster.nodes[standby].kill_all();
     set_slots(&cluster, primary, r#""cdc": null"#).await;
     await_slots(&cluster, primary, "").await;
     let other = LOGICAL.replace("test_decoding", "pgoutput");

@@ -2,35 +2,35 @@
 
 use crate::RETURN_S;
 use crate::wal_gone::inode;
-use matriarch_chaos::{FORM_S, Options, TestCluster, retried};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, retried};
 
 /// Ten times what may pass between the end of the patience and the end of a slot.
 const GONE_S: u64 = 30;
 
 /// Nodes that have a slot for this member.
-async fn keepers(cluster: &TestCluster, of: &str, among: &[usize]) -> usize {
+async fn count_slots(cluster: &TestCluster, of: &str, among: &[usize]) -> usize {
     let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{of}'");
-    let mut keepers = 0;
+    let mut count_slots = 0;
     for &node in among {
-        keepers += usize::from(cluster.nodes[node].postgres.sql(&count).await.as_deref() == Ok("1"));
+        count_slots += usize::from(cluster.nodes[node].postgres.sql(&count).await.as_deref() == Ok("1"));
     }
-    keepers
+    count_slots
 }
 
 async fn configured(cluster: &TestCluster, node: usize, change: &str) -> (u16, String) {
-    cluster.nodes[node].rest.order("PATCH", "/config", change).await
+    cluster.nodes[node].rest.request("PATCH", "/config", change).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rejoins() {
-    let mut cluster = TestCluster::three().await;
-    let primary = cluster.await_whole(FORM_S).await;
-    let away = cluster.others(primary)[0];
-    let name = cluster.nodes[away].name.clone();
-    let rest = cluster.others(away);
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(STARTUP_S).await;
+    let absent = cluster.others(primary)[0];
+    let name = cluster.nodes[absent].name.clone();
+    let rest = cluster.others(absent);
     cluster
         .until("both others keep its slot", RETURN_S, async || {
-            keepers(&cluster, &name, &rest).await == 2
+            count_slots(&cluster, &name, &rest).await == 2
         })
         .await;
     let (status, why) = configured(&cluster, primary, r#"{"member_slots_ttl": "soon"}"#).await;
@@ -39,7 +39,7 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
     let (status, why) = configured(&cluster, primary, r#"{"member_slots_ttl": 600}"#).await;
     assert_eq!(status, 200, "{why}");
 
-    cluster.nodes[away].kill_whole();
+    cluster.nodes[absent].kill_all();
     cluster
         .until("it is shown to be away", RETURN_S, async || {
             let senders = "SELECT count(*) FROM pg_stat_replication";
@@ -47,7 +47,7 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
         })
         .await;
     assert_eq!(
-        keepers(&cluster, &name, &rest).await,
+        count_slots(&cluster, &name, &rest).await,
         2,
         "ten minutes are not over"
     );
@@ -55,15 +55,15 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
     cluster.configure(primary, r#"{"member_slots_ttl": 1}"#).await;
     cluster
         .until("nobody keeps its slot", GONE_S, async || {
-            keepers(&cluster, &name, &rest).await == 0
+            count_slots(&cluster, &name, &rest).await == 0
         })
         .await;
 
-    cluster.nodes[away].start();
-    cluster.await_streaming(away, FORM_S).await;
+    cluster.nodes[absent].start();
+    cluster.await_streaming(absent, STARTUP_S).await;
     cluster
         .until("both others keep its slot again", GONE_S, async || {
-            keepers(&cluster, &name, &rest).await == 2
+            count_slots(&cluster, &name, &rest).await == 2
         })
         .await;
 }
@@ -71,39 +71,39 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
 /// The primary has changed while it was away, and the new one has what it lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
-    let mut cluster = TestCluster::grown(3, Options::short_log()).await;
-    let old = cluster.await_whole(FORM_S).await;
-    let (away, new) = (cluster.others(old)[0], cluster.others(old)[1]);
-    let name = cluster.nodes[away].name.clone();
+    let mut cluster = TestCluster::start(3, Options::low_wal_retention()).await;
+    let old = cluster.await_converged(STARTUP_S).await;
+    let (absent, new) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let name = cluster.nodes[absent].name.clone();
     cluster
         .until("the standby keeps a slot, too", RETURN_S, async || {
-            keepers(&cluster, &name, &[new]).await == 1
+            count_slots(&cluster, &name, &[new]).await == 1
         })
         .await;
-    cluster.nodes[away].kill_whole();
-    let before = inode(&cluster.nodes[away]);
-    cluster.fill_log(old, 8).await;
+    cluster.nodes[absent].kill_all();
+    let before = inode(&cluster.nodes[absent]);
+    cluster.fill_wal(old, 8).await;
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
     let end = sql(old, "SELECT pg_current_wal_lsn()").await;
-    let there = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
+    let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
     cluster
         .until("the standby has it all", RETURN_S, async || {
-            cluster.nodes[new].postgres.sql(&there).await.as_deref() == Ok("t")
+            cluster.nodes[new].postgres.sql(&has_replayed).await.as_deref() == Ok("t")
         })
         .await;
     for node in [old, old, new, new] {
         sql(node, "CHECKPOINT").await;
     }
     cluster.switch_over(old, new).await;
-    cluster.nodes[away].start();
-    cluster.await_streaming(away, FORM_S).await;
+    cluster.nodes[absent].start();
+    cluster.await_streaming(absent, STARTUP_S).await;
     assert_eq!(
-        inode(&cluster.nodes[away]),
+        inode(&cluster.nodes[absent]),
         before,
         "it was copied: {}",
-        cluster.nodes[away].log()
+        cluster.nodes[absent].log()
     );
-    let rows = cluster.nodes[away]
+    let rows = cluster.nodes[absent]
         .postgres
         .sql("SELECT count(*) FROM filler")
         .await;
@@ -123,7 +123,7 @@ async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
 }
 
 /// Slots of this name on all nodes, each with where it stands.
-async fn places(cluster: &TestCluster, name: &str, place: &str) -> Vec<String> {
+async fn slot_positions(cluster: &TestCluster, name: &str, place: &str) -> Vec<String> {
     let query =
         format!("SELECT coalesce({place}::text, '') FROM pg_replication_slots WHERE slot_name = '{name}'");
     let mut found = Vec::new();
@@ -142,19 +142,19 @@ async fn places(cluster: &TestCluster, name: &str, place: &str) -> Vec<String> {
 /// Subscribers and receivers of the log that are no members find their slots on whoever is primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured() {
-    let mut options = Options::calm().with("loop_wait: 2");
+    let mut options = Options::long_lease().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
-    let cluster = TestCluster::grown(3, options).await;
-    let old = cluster.await_whole(FORM_S).await;
+    let cluster = TestCluster::start(3, options).await;
+    let old = cluster.await_converged(STARTUP_S).await;
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
     let change = r#"{"slots": {"archive": 0, "cdc": {"type": "logical", "database": "postgres", "plugin": "test_decoding"}}}"#;
     let (status, why) = configured(&cluster, old, change).await;
     assert_eq!(status, 200, "{why}");
     crate::slot_faults::await_copies(&cluster, old).await;
     cluster
-        .until("every node has both", FORM_S, async || {
-            places(&cluster, "archive", "restart_lsn").await.len() == 3
-                && places(&cluster, "cdc", "confirmed_flush_lsn").await.len() == 3
+        .until("every node has both", STARTUP_S, async || {
+            slot_positions(&cluster, "archive", "restart_lsn").await.len() == 3
+                && slot_positions(&cluster, "cdc", "confirmed_flush_lsn").await.len() == 3
         })
         .await;
 
@@ -169,13 +169,13 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
     )
     .await;
     cluster
-        .until("the standbys' slots have moved on", FORM_S, async || {
-            let in_step = |mut places: Vec<String>| {
-                places.dedup();
-                places.len() == 1
+        .until("the standbys' slots have moved on", STARTUP_S, async || {
+            let in_step = |mut slot_positions: Vec<String>| {
+                slot_positions.dedup();
+                slot_positions.len() == 1
             };
-            in_step(places(&cluster, "archive", "restart_lsn").await)
-                && in_step(places(&cluster, "cdc", "confirmed_flush_lsn").await)
+            in_step(slot_positions(&cluster, "archive", "restart_lsn").await)
+                && in_step(slot_positions(&cluster, "cdc", "confirmed_flush_lsn").await)
         })
         .await;
     // The copies are usable once the primary keeps the catalog rows that they need.
@@ -188,7 +188,7 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
     let new = cluster.others(old)[0];
     let complete = |text: &str| !text.contains("were incomplete on this standby");
     cluster.switch_over(old, new).await;
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     assert!(
         complete(&cluster.nodes[new].log()),
         "{}",
@@ -204,22 +204,26 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
     cluster
         .until(
             "the old primary keeps no log for a slot that nobody reads",
-            FORM_S,
-            async || places(&cluster, "unlisted", "restart_lsn").await.is_empty(),
+            STARTUP_S,
+            async || {
+                slot_positions(&cluster, "unlisted", "restart_lsn")
+                    .await
+                    .is_empty()
+            },
         )
         .await;
 
     cluster.configure(new, r#"{"slots": null}"#).await;
     cluster
-        .until("nobody keeps them", FORM_S, async || {
-            let left = places(&cluster, "archive", "restart_lsn").await;
-            left.is_empty() && places(&cluster, "cdc", "restart_lsn").await.is_empty()
+        .until("nobody keeps them", STARTUP_S, async || {
+            let left = slot_positions(&cluster, "archive", "restart_lsn").await;
+            left.is_empty() && slot_positions(&cluster, "cdc", "restart_lsn").await.is_empty()
         })
         .await;
 }
 
 /// Whether node3 streams from this node.
-async fn feeds(cluster: &TestCluster, node: usize) -> bool {
+async fn is_upstream(cluster: &TestCluster, node: usize) -> bool {
     let count =
         "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'node3' AND state = 'streaming'";
     cluster.nodes[node].postgres.sql(count).await.as_deref() == Ok("1")
@@ -228,52 +232,52 @@ async fn feeds(cluster: &TestCluster, node: usize) -> bool {
 /// A replica streams from another one as long as that can feed it, and then from the primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cascading_standby_keeps_streaming_when_its_upstream_fails() {
-    let mut cluster = TestCluster::new(3, Options::calm().with("loop_wait: 2"));
+    let mut cluster = TestCluster::new(3, Options::long_lease().with("loop_wait: 2"));
     let file = cluster.nodes[2].file();
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}tags:\n  replicatefrom: node2\n")).unwrap();
     cluster.nodes.iter_mut().for_each(matriarch_chaos::Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     if primary != 0 {
         cluster.switch_over(primary, 0).await;
-        cluster.await_whole(FORM_S).await;
+        cluster.await_converged(STARTUP_S).await;
     }
     cluster
-        .until("node3 streams from node2", FORM_S, async || {
-            feeds(&cluster, 1).await && !feeds(&cluster, 0).await
+        .until("node3 streams from node2", STARTUP_S, async || {
+            is_upstream(&cluster, 1).await && !is_upstream(&cluster, 0).await
         })
         .await;
     // The primary's slot for it keeps no log that it has.
     let kept = "SELECT pg_current_wal_lsn() - restart_lsn < 1000000 FROM pg_replication_slots WHERE slot_name = 'node3'";
-    cluster.fill_log(0, 3).await;
+    cluster.fill_wal(0, 3).await;
     cluster
-        .until("its slot on the primary moves on", FORM_S, async || {
+        .until("its slot on the primary moves on", STARTUP_S, async || {
             cluster.nodes[0].postgres.sql(kept).await.as_deref() == Ok("t")
         })
         .await;
-    cluster.nodes[1].kill_whole();
+    cluster.nodes[1].kill_all();
     cluster
         .until("node3 streams from the primary", RETURN_S, async || {
-            feeds(&cluster, 0).await
+            is_upstream(&cluster, 0).await
         })
         .await;
     cluster.nodes[1].start();
     cluster
-        .until("node3 streams from node2 again", FORM_S, async || {
-            feeds(&cluster, 1).await
+        .until("node3 streams from node2 again", STARTUP_S, async || {
+            is_upstream(&cluster, 1).await
         })
         .await;
-    cluster.await_streaming(2, FORM_S).await;
+    cluster.await_streaming(2, STARTUP_S).await;
 }
 
 /// From version 17 on PostgreSQL synchronizes logical slots itself, but not to a standby behind another one, and not a slot that somebody
 /// has created without `failover`, as Patroni does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
-    let mut options = Options::calm().with("loop_wait: 2");
+    let mut options = Options::long_lease().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
-    let mut cluster = TestCluster::grown(3, options).await;
-    let first = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let first = cluster.await_converged(STARTUP_S).await;
     let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
     sql(first, "CREATE TABLE changes (id int)").await;
@@ -298,15 +302,15 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     };
     // Rows are written and read until every copy has moved, and is complete.
     let await_copies = async |primary: usize| {
-        let begun = sql(primary, "SELECT pg_current_wal_lsn()").await;
-        let moved = format!("nullif(confirmed_flush_lsn > '{begun}' AND NOT temporary, false)");
+        let started = sql(primary, "SELECT pg_current_wal_lsn()").await;
+        let moved = format!("nullif(confirmed_flush_lsn > '{started}' AND NOT temporary, false)");
         cluster
-            .until("the copies of both slots follow", 2 * FORM_S, async || {
+            .until("the copies of both slots follow", 2 * STARTUP_S, async || {
                 sql(primary, "INSERT INTO changes VALUES (1)").await;
                 let mut copies = 0;
                 for name in ["ours", "theirs"] {
                     let _ = take(primary, name).await;
-                    copies += places(&cluster, name, &moved).await.len();
+                    copies += slot_positions(&cluster, name, &moved).await.len();
                 }
                 copies == 6
                     && cluster.nodes[primary]
@@ -316,7 +320,7 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
                         .is_some_and(|(_, text)| !text.contains("slot-missing"))
             })
             .await;
-        cluster.await_whole(FORM_S).await;
+        cluster.await_converged(STARTUP_S).await;
     };
     let tag = async |node: usize, tags: &str| {
         let (file, rest) = (cluster.nodes[node].file(), &cluster.nodes[node].rest);
@@ -325,13 +329,13 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
             format!("{}tags: {{{tags}}}\n", std::fs::read_to_string(&file).unwrap()),
         )
         .unwrap();
-        assert_eq!(rest.order("POST", "/reload", "").await.0, 202);
+        assert_eq!(rest.request("POST", "/reload", "").await.0, 202);
     };
     await_copies(first).await;
     cluster.switch_over(first, second).await;
     tag(third, &format!("replicatefrom: {}", cluster.nodes[first].name)).await;
     cluster
-        .until("one standby streams from the other", FORM_S, async || {
+        .until("one standby streams from the other", STARTUP_S, async || {
             cluster.nodes[first]
                 .postgres
                 .sql("SELECT state FROM pg_stat_replication")
@@ -359,7 +363,7 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     cluster
         .until(
             "a standby that is never promoted keeps no log for them",
-            FORM_S,
+            STARTUP_S,
             async || {
                 let left = "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'";
                 cluster.nodes[first].postgres.sql(left).await.as_deref() == Ok("0")
@@ -380,14 +384,11 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     cluster
         .assert_eventually("the standby has the row", RETURN_S, has_it)
         .await;
-    cluster
-        .nodes
-        .iter_mut()
-        .for_each(matriarch_chaos::Node::kill_whole);
+    cluster.nodes.iter_mut().for_each(matriarch_chaos::Node::kill_all);
     for node in [first, second] {
         cluster.nodes[node].start();
     }
-    let order = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[second].name);
+    let request = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[second].name);
     let (name, rest) = (&cluster.nodes[second].name, &cluster.nodes[second].rest);
     let is_ready = async || {
         let state = rest.get_json("/explain").await.unwrap_or_default();
@@ -395,21 +396,21 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         members.any(|member| member["name"] == name.as_str() && member["may_promote"] == true)
             || rest.is_primary().await
     };
-    cluster.until("the candidate is ready", FORM_S, is_ready).await;
+    cluster.until("the candidate is ready", STARTUP_S, is_ready).await;
     // The request competes with an automatic failover.
     let is_promoted = async || {
         if rest.is_primary().await {
             return true;
         }
-        let (status, text) = rest.order("POST", "/failover", &order).await;
+        let (status, text) = rest.request("POST", "/failover", &request).await;
         let is_promoted = status == 200 || rest.is_primary().await;
         if !is_promoted {
             retried!("POST /failover: {status} {text}");
         }
         is_promoted
     };
-    cluster.until("the failover", FORM_S, is_promoted).await;
-    cluster.await_primary(FORM_S, |node| node == second).await;
+    cluster.until("the failover", STARTUP_S, is_promoted).await;
+    cluster.await_primary(STARTUP_S, |node| node == second).await;
     for name in ["ours", "theirs"] {
         let unread = format!(
             "SELECT count(*) FROM pg_logical_slot_get_changes('{name}', NULL, NULL) WHERE data LIKE '%:3'"

@@ -2,7 +2,7 @@
 
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
 use matriarch_core::cluster::MAJORS;
 
 /// What makes a cluster follow the server of this node.
@@ -37,7 +37,7 @@ async fn rows(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary_site() {
-    let first = TestCluster::grown(1, Options::calm()).await;
+    let first = TestCluster::start(1, Options::long_lease()).await;
     let source = &first.nodes[0];
     let sql = async |text: &str| source.postgres.sql(text).await.unwrap();
     sql("CREATE TABLE rows (id int)").await;
@@ -47,7 +47,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     let mut second = TestCluster::new(3, options);
     second.nodes.iter_mut().for_each(Node::start);
     let leader = second
-        .find("a standby leader, and all others stream", FORM_S, async || {
+        .find("a standby leader, and all others stream", STARTUP_S, async || {
             standby_leader(&second).await
         })
         .await;
@@ -68,10 +68,10 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     for node in &second.nodes {
         assert_eq!(status(node, "/primary").await, 503, "nobody writes here");
     }
-    assert_eq!(second.told(leader, "/role").await, "standby_leader");
+    assert_eq!(second.patroni_field(leader, "/role").await, "standby_leader");
 
     let check = r#"{"action": "check", "to": 18}"#;
-    let (code, why) = second.nodes[leader].rest.order("POST", "/upgrade", check).await;
+    let (code, why) = second.nodes[leader].rest.request("POST", "/upgrade", check).await;
     assert!(
         code == 412 && why.contains("a standby cluster cannot be upgraded"),
         "{code} {why}"
@@ -84,7 +84,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     assert!(names.ends_with(" (far)"), "{names}");
 
     // Its leader is lost.
-    second.nodes[leader].kill_whole();
+    second.nodes[leader].kill_all();
     let next = second
         .find("another standby leader", FAILOVER_S, async || {
             standby_leader(&second).await.filter(|next| *next != leader)
@@ -94,7 +94,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     has(&second, "2").await;
     second.nodes[leader].start();
     second
-        .until("the lost one is back", FORM_S, async || {
+        .until("the lost one is back", STARTUP_S, async || {
             standby_leader(&second).await == Some(next)
         })
         .await;
@@ -110,23 +110,23 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
         .await;
     let (code, why) = second.nodes[next]
         .rest
-        .order("PATCH", "/config", r#"{"standby_cluster": null}"#)
+        .request("PATCH", "/config", r#"{"standby_cluster": null}"#)
         .await;
     assert_eq!(code, 412, "the other site may have a primary: {why}");
     let token = crate::site_switch::token(&first).await;
-    let order = async |token: &str| {
+    let request = async |token: &str| {
         let body = format!(r#"{{"token": "{token}"}}"#);
         second.nodes[next]
             .rest
-            .order("POST", "/promote-cluster", &body)
+            .request("POST", "/promote-cluster", &body)
             .await
     };
     assert_eq!(
-        order("1:1:0/1:1:00000001:00000002").await.0,
+        request("1:1:0/1:1:00000001:00000002").await.0,
         412,
         "the token of another cluster"
     );
-    let (code, why) = order(&token).await;
+    let (code, why) = request(&token).await;
     assert_eq!(code, 202, "{why}");
     let primary = second.await_primary(FAILOVER_S, |_| true).await;
     assert_eq!(primary, next);
@@ -139,13 +139,13 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     has(&first, "3").await;
     assert_eq!(inode(source), copy, "it was copied: {}", source.log());
     assert_eq!(status(source, "/primary").await, 503);
-    second.await_whole(FORM_S).await;
+    second.await_converged(STARTUP_S).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_command() {
-    let first = TestCluster::grown(2, Options::calm()).await;
-    let old = first.await_whole(FORM_S).await;
+    let first = TestCluster::start(2, Options::long_lease()).await;
+    let old = first.await_converged(STARTUP_S).await;
     let new = first.others(old)[0];
     let sql = async |node: usize, text: &str| first.nodes[node].postgres.sql(text).await.unwrap();
     sql(old, "CREATE TABLE rows AS SELECT 1 AS id").await;
@@ -154,7 +154,10 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     let (standby, primary) = (&first.nodes[new], &first.nodes[old]);
     let port = primary.postgres.client_config().get_ports()[0];
     let section = format!(r#"{{"host": "{},{}", "port": {port}}}"#, standby.ip, primary.ip);
-    let mut second = TestCluster::new(3, Options::calm().with(&format!("standby_cluster: {section}")));
+    let mut second = TestCluster::new(
+        3,
+        Options::long_lease().with(&format!("standby_cluster: {section}")),
+    );
     second.nodes.iter_mut().for_each(Node::start);
     let streams_from = async |node: usize| {
         let senders = "SELECT count(*) FROM pg_stat_replication WHERE application_name LIKE '%(far)'";
@@ -168,7 +171,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     };
     let leader = async || {
         second
-            .find("a standby leader, and all others stream", FORM_S, async || {
+            .find("a standby leader, and all others stream", STARTUP_S, async || {
                 standby_leader(&second).await
             })
             .await
@@ -181,10 +184,10 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     // The second site is promoted for a test, accepts a write, and is demoted again.
     let (code, why) = second.nodes[leader().await]
         .rest
-        .order("POST", "/promote-cluster", r#"{"detach": true}"#)
+        .request("POST", "/promote-cluster", r#"{"detach": true}"#)
         .await;
     assert_eq!(code, 202, "{why}");
-    let promoted = second.await_whole(FORM_S).await;
+    let promoted = second.await_converged(STARTUP_S).await;
     second.nodes[promoted]
         .postgres
         .sql("INSERT INTO rows VALUES (-1)")
@@ -206,7 +209,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     assert_eq!(rows(diverged).await, "2", "nothing is discarded without consent");
 
     let file = diverged.file();
-    let scope = second.told(0, "/patroni/scope").await;
+    let scope = second.patroni_field(0, "/patroni/scope").await;
     let words = [
         "-c",
         file.to_str().unwrap(),
@@ -221,7 +224,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     // The rebuild goes on under a restarted daemon.
     let copies = async || diverged.log_since(mark).contains("copying the data");
     second.until("the copy begins", RETURN_S, copies).await;
-    second.nodes[rebuilt].kill_whole();
+    second.nodes[rebuilt].kill_all();
     second.nodes[rebuilt].start();
     sql(new, "INSERT INTO rows VALUES (4)").await;
     for node in &second.nodes {
@@ -238,15 +241,15 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
             )
             .await;
     }
-    let is_whole = async || standby_leader(&second).await;
-    second.find("all members stream", RETURN_S, is_whole).await;
+    let is_converged = async || standby_leader(&second).await;
+    second.find("all members stream", RETURN_S, is_converged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads() {
     let options = Options::synchronous("quorum").with("synchronous_mode_strict: true");
-    let mut cluster = TestCluster::grown(3, options).await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let (complete, lagging) = (cluster.others(primary)[0], cluster.others(primary)[1]);
     let sql = async |node: &Node, text: &str| node.postgres.sql(text).await.unwrap();
     sql(&cluster.nodes[primary], "CREATE TABLE rows AS SELECT 1 AS id").await;
@@ -256,7 +259,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
             has(&cluster.nodes[lagging], "1").await
         })
         .await;
-    cluster.nodes[lagging].kill_whole();
+    cluster.nodes[lagging].kill_all();
     sql(&cluster.nodes[primary], "INSERT INTO rows VALUES (2)").await;
 
     // No other site exists, so only two members have the second row.
@@ -270,13 +273,13 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
     let is_demoted = async || leads(&cluster.nodes[primary]).await;
     cluster.until("the demotion", RETURN_S, is_demoted).await;
     let frozen = cluster.nodes[complete].postgres.freeze();
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     cluster.nodes[lagging].start();
     let node = &cluster.nodes[lagging];
     let is_decided = async || {
         leads(node).await
             || cluster
-                .latest(lagging, "/explain")
+                .get_latest(lagging, "/explain")
                 .await
                 .contains("must have the WAL up to")
     };
@@ -293,7 +296,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
         .await;
 
     // An upstream server with another system identifier, as after its major upgrade, is reported, and not cloned while a member is down.
-    let other = TestCluster::grown(1, Options::calm()).await;
+    let other = TestCluster::start(1, Options::long_lease()).await;
     cluster
         .configure(
             complete,
@@ -302,7 +305,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
         .await;
     let warns = async || {
         cluster
-            .latest(complete, "/cluster")
+            .get_latest(complete, "/cluster")
             .await
             .contains("has system identifier")
     };
@@ -314,7 +317,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
     } else {
         &cluster.nodes[complete]
     };
-    let (code, why) = leader.rest.order("POST", "/reinitialize", "{}").await;
+    let (code, why) = leader.rest.request("POST", "/reinitialize", "{}").await;
     assert!(
         code == 503 && why.contains("could not determine whether PostgreSQL"),
         "{code} {why}"
@@ -330,9 +333,9 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
     else {
         return matriarch_chaos::skipped!("there is no version newer than {old}");
     };
-    let mut options = Options::calm().upgradable();
+    let mut options = Options::long_lease().upgradable();
     options.shared_parameters.push("wal_level: logical");
-    let first = TestCluster::grown(1, options).await;
+    let first = TestCluster::start(1, options).await;
     let source = &first.nodes[0];
     let sql = async |text: &str| source.postgres.sql(text).await.unwrap();
     sql("CREATE TABLE rows (id serial PRIMARY KEY)").await;
@@ -341,18 +344,18 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
     let section = following(source).replace('}', r#", "primary_slot_name": "site_b"}"#);
     let mut second = TestCluster::new(
         3,
-        Options::calm()
+        Options::long_lease()
             .upgradable()
             .with(&format!("standby_cluster: {section}")),
     );
     second.nodes.iter_mut().for_each(Node::start);
-    let whole = async || {
+    let converged = async || {
         let found = async || standby_leader(&second).await;
         second
-            .find("a standby leader, and all others stream", FORM_S, found)
+            .find("a standby leader, and all others stream", STARTUP_S, found)
             .await
     };
-    let leader = &second.nodes[whole().await];
+    let leader = &second.nodes[converged().await];
     let run = async |node: &Node, words: &str| {
         let file = node.file().display().to_string();
         let words: Vec<&str> = ["-c", &file].into_iter().chain(words.split(' ')).collect();
@@ -370,7 +373,7 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
     let configuration = run(leader, "show-config").await;
     let reinit = format!(
         "reinit {} {}",
-        second.told(0, "/patroni/scope").await,
+        second.patroni_field(0, "/patroni/scope").await,
         leader.name
     );
     for (count, step, before, after) in [(1, "cutover", old, new), (2, "rollback", new, old)] {
@@ -413,12 +416,12 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_dynamic_commands_only_hosts_of_the_node_file_are_followed() {
-    let first = TestCluster::grown(1, Options::calm()).await;
+    let first = TestCluster::start(1, Options::long_lease()).await;
     let source = &first.nodes[0];
     let section = format!("standby_cluster: {}", following(source));
     let options = Options {
         postgresql: "  dynamic_commands: false\n  upstream_hosts: []\n".to_owned(),
-        ..Options::calm().with(&section)
+        ..Options::long_lease().with(&section)
     };
     let mut second = TestCluster::new(1, options);
     second.nodes[0].start();
@@ -426,19 +429,21 @@ async fn without_dynamic_commands_only_hosts_of_the_node_file_are_followed() {
     let await_receivers = async |count: &str| {
         let sql = "SELECT count(*) FROM pg_stat_wal_receiver";
         let has = async || node.postgres.sql(sql).await.is_ok_and(|found| found == count);
-        second.until(&format!("{count} WAL receivers"), FORM_S, has).await;
+        second
+            .until(&format!("{count} WAL receivers"), STARTUP_S, has)
+            .await;
     };
     let edit = async |old: &str, new: &str| {
         let text = std::fs::read_to_string(node.file()).unwrap();
         std::fs::write(node.file(), text.replace(old, new)).unwrap();
-        assert_eq!(node.rest.order("POST", "/reload", "").await.0, 202);
+        assert_eq!(node.rest.request("POST", "/reload", "").await.0, 202);
     };
     await_receivers("1").await;
     for change in [
         r#"{"standby_cluster": {"host": "192.0.2.1"}}"#,
         r#"{"standby_cluster": {"host": null}}"#,
     ] {
-        let (code, text) = node.rest.order("PATCH", "/config", change).await;
+        let (code, text) = node.rest.request("PATCH", "/config", change).await;
         assert!(code == 422 && text.contains("upstream_hosts"), "{code} {text}");
     }
 

@@ -2,12 +2,12 @@
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 
 /// How many primaries are lost; `FAILOVERS=20` for more.
 fn failovers() -> usize {
-    let asked = std::env::var("FAILOVERS").ok();
-    asked.map_or(3, |count| count.parse().expect("FAILOVERS is a number"))
+    let value = std::env::var("FAILOVERS").ok();
+    value.map_or(3, |count| count.parse().expect("FAILOVERS is a number"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,22 +17,25 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
         ..Options::default()
     };
     options.shared_parameters.push("wal_level: logical");
-    let mut cluster = TestCluster::grown(3, options).await;
-    let mut primary = cluster.await_whole(FORM_S).await;
+    let mut cluster = TestCluster::start(3, options).await;
+    let mut primary = cluster.await_converged(STARTUP_S).await;
     let version = "SELECT current_setting('server_version_num')::int >= 170000";
     if cluster.nodes[primary].postgres.sql(version).await.as_deref() != Ok("t") {
         matriarch_chaos::skipped!("PostgreSQL 17 or newer is needed");
         return;
     }
     let slots = r#"{"slots": {"cdc": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}}}"#;
-    let (status, why) = cluster.nodes[primary].rest.order("PATCH", "/config", slots).await;
+    let (status, why) = cluster.nodes[primary]
+        .rest
+        .request("PATCH", "/config", slots)
+        .await;
     assert_eq!(status, 200, "{why}");
     // What a former primary has kept of it is not the copy that counts.
     let has_slot = "SELECT count(*) FROM pg_replication_slots \
                     WHERE slot_name = 'cdc' AND NOT temporary AND (synced OR NOT pg_is_in_recovery())";
     let everywhere = async |cluster: &TestCluster| {
         cluster
-            .until("every node has the slot", FORM_S, async || {
+            .until("every node has the slot", STARTUP_S, async || {
                 for node in &cluster.nodes {
                     if node.postgres.sql(has_slot).await.as_deref() != Ok("1") {
                         return false;
@@ -48,9 +51,9 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     sql(&cluster, primary, "CREATE TABLE rows (id int PRIMARY KEY)").await;
     sql(&cluster, primary, "CREATE PUBLICATION all_rows FOR TABLE rows").await;
 
-    let mut options = Options::calm();
+    let mut options = Options::long_lease();
     options.parameters.push("wal_retrieve_retry_interval: 200ms");
-    let subscriber = TestCluster::grown(1, options).await;
+    let subscriber = TestCluster::start(1, options).await;
     sql(&subscriber, 0, "CREATE TABLE rows (id int PRIMARY KEY)").await;
     let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.ip.to_string()).collect();
     let port = cluster.nodes[0].postgres.client_config().get_ports()[0];
@@ -62,7 +65,12 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     sql(&subscriber, 0, &subscribe).await;
 
     everywhere(&cluster).await;
-    let lacks = async || cluster.latest(primary, "/cluster").await.contains("slot-missing");
+    let lacks = async || {
+        cluster
+            .get_latest(primary, "/cluster")
+            .await
+            .contains("slot-missing")
+    };
     cluster
         .until("no standby says that it lacks the slot", RETURN_S, async || {
             !lacks().await
@@ -83,20 +91,20 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
         assert_eq!(
             cluster.nodes[primary]
                 .rest
-                .order("PATCH", "/config", &slots)
+                .request("PATCH", "/config", &slots)
                 .await
                 .0,
             200
         );
         let warning = "slot plain was created without the failover option";
-        let fits = async || cluster.latest(primary, "/cluster").await.contains(warning) == is_named;
-        cluster.until(warning, RETURN_S, fits).await;
+        let accept = async || cluster.get_latest(primary, "/cluster").await.contains(warning) == is_named;
+        cluster.until(warning, RETURN_S, accept).await;
     }
 
     let (mut rows, count) = (0, "SELECT count(*) FROM rows");
     for _ in 0..failovers() {
         sql(&cluster, primary, &format!("INSERT INTO rows VALUES ({rows})")).await;
-        cluster.nodes[primary].kill_whole();
+        cluster.nodes[primary].kill_all();
         let lost = primary;
         primary = cluster.await_primary(FAILOVER_S, |node| node != lost).await;
         sql(
@@ -113,7 +121,7 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
                 subscriber.nodes[0].postgres.sql(count).await == Ok(rows.to_string())
             })
             .await;
-        cluster.await_whole(FORM_S).await;
+        cluster.await_converged(STARTUP_S).await;
         everywhere(&cluster).await;
     }
 }

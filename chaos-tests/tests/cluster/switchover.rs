@@ -4,14 +4,14 @@ use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{Options, TestCluster, oracle, processes};
 
-async fn grown(mode: Option<&'static str>) -> TestCluster {
-    TestCluster::grown(3, mode.map_or_else(Options::calm, Options::synchronous)).await
+async fn start_cluster(mode: Option<&'static str>) -> TestCluster {
+    TestCluster::start(3, mode.map_or_else(Options::long_lease, Options::synchronous)).await
 }
 
 /// One synchronous standby, which stays it: nobody else is chosen when it is gone for less than a minute.
-async fn with_one_that_stays() -> TestCluster {
+async fn with_fixed_synchronous_standby() -> TestCluster {
     let options = Options::synchronous("on").with("synchronous_standby_timeout: 60");
-    TestCluster::grown(3, options).await
+    TestCluster::start(3, options).await
 }
 
 /// The synchronous standby, and the one that is none.
@@ -19,7 +19,7 @@ async fn synchronous(cluster: &TestCluster, primary: usize) -> (usize, usize) {
     let others = cluster.others(primary);
     let standby = cluster.find("a synchronous standby", 20, async || {
         let document: serde_json::Value =
-            serde_json::from_str(&cluster.latest(primary, "/cluster").await).ok()?;
+            serde_json::from_str(&cluster.get_latest(primary, "/cluster").await).ok()?;
         let members = document["members"].as_array()?;
         let counts = |member: &&serde_json::Value| member["role"] == "sync_standby";
         let name = members.iter().find(counts)?["name"].as_str()?.to_owned();
@@ -36,11 +36,15 @@ fn switchover(cluster: &TestCluster, from: usize, to: usize) -> String {
 
 /// Where a timeline began, as the node's own control file and history tell.
 async fn timeline(cluster: &TestCluster, node: usize) -> u32 {
-    cluster.told(node, "/timeline").await.parse().expect("a timeline")
+    cluster
+        .patroni_field(node, "/timeline")
+        .await
+        .parse()
+        .expect("a timeline")
 }
 
 /// What scripts look for in the log of the new primary and of who was passed over; not again in every loop.
-async fn said_once(cluster: &TestCluster, new: usize, passed_over: usize, since: &[usize]) {
+async fn assert_logged_once(cluster: &TestCluster, new: usize, passed_over: usize, since: &[usize]) {
     let log = |node: usize| cluster.nodes[node].log_since(since[node]);
     let name = |node: usize| &cluster.nodes[node].name;
     let leads = format!("INFO: no action. I am ({}), the leader with the lock", name(new));
@@ -92,41 +96,41 @@ async fn holds_only_current_memory(cluster: &TestCluster, node: usize) {
         .await;
 }
 
-async fn moves_without_a_loss(mode: Option<&'static str>) {
-    let cluster = grown(mode).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+async fn assert_lossless_switchover(mode: Option<&'static str>) {
+    let cluster = start_cluster(mode).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let logs: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
     let mut present = old;
     let mut gaps = Vec::new();
     for _ in 0..2 {
         let others = cluster.others(present);
-        let (to, asked) = (others[0], others[1]);
-        let readers = cluster.nodes[asked].postgres.postmaster_pid();
+        let (to, observer) = (others[0], others[1]);
+        let readers = cluster.nodes[observer].postgres.postmaster_pid();
         let before: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
         let since = matriarch_base::clock::boot_ns();
         let body = switchover(&cluster, present, to);
         // A node that neither leads nor is concerned answers as well as any.
-        let (status, text) = cluster.nodes[asked]
+        let (status, text) = cluster.nodes[observer]
             .rest
-            .order("POST", "/switchover", &body)
+            .request("POST", "/switchover", &body)
             .await;
         let expected = format!("Successfully switched over to \"{}\"", cluster.nodes[to].name);
         assert_eq!((status, text.as_str()), (200, expected.as_str()));
-        crowd.await_flow(&cluster).await;
-        assert_eq!(cluster.await_whole(RETURN_S).await, to);
+        clients.await_writes(&cluster).await;
+        assert_eq!(cluster.await_converged(RETURN_S).await, to);
         assert_eq!(
-            cluster.nodes[asked].postgres.postmaster_pid(),
+            cluster.nodes[observer].postgres.postmaster_pid(),
             readers,
             "its readers were disturbed"
         );
-        said_once(&cluster, to, asked, &before).await;
+        assert_logged_once(&cluster, to, observer, &before).await;
         gaps.push(since);
         present = to;
     }
     let last = timeline(&cluster, present).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
     let gaps: Vec<f64> = gaps
         .into_iter()
         .map(|since| oracle::gap_s(&writes, since))
@@ -138,48 +142,54 @@ async fn moves_without_a_loss(mode: Option<&'static str>) {
             assert!(!log.contains(word), "{word}: {log}");
         }
     }
-    let history = cluster.latest(old, "/history").await;
+    let history = cluster.get_latest(old, "/history").await;
     assert!(history.contains("(switchover)\""), "{history}");
     holds_only_current_memory(&cluster, old).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_under_writes_loses_nothing() {
-    moves_without_a_loss(None).await;
+    assert_lossless_switchover(None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_with_one_synchronous_standby_loses_nothing() {
-    let cluster = with_one_that_stays().await;
+    let cluster = with_fixed_synchronous_standby().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let (standby, other) = synchronous(&cluster, old).await;
     let ask = async |to: usize| {
         let body = switchover(&cluster, old, to);
-        cluster.nodes[old].rest.order("POST", "/switchover", &body).await
+        cluster.nodes[old]
+            .rest
+            .request("POST", "/switchover", &body)
+            .await
     };
     let refusal = "candidate name does not match with sync_standby".to_owned();
     assert_eq!(ask(other).await, (412, refusal));
     assert_eq!(ask(standby).await.0, 200);
-    crowd.await_flow(&cluster).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, standby);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, standby);
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_in_quorum_mode_loses_nothing() {
-    moves_without_a_loss(Some("quorum")).await;
+    assert_lossless_switchover(Some("quorum")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
-    let cluster = grown(None).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = start_cluster(None).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let to = cluster.others(old)[0];
     let frozen = cluster.nodes[to].postgres.freeze();
     let body = switchover(&cluster, old, to);
-    let (status, text) = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let (status, text) = cluster.nodes[old]
+        .rest
+        .request("POST", "/switchover", &body)
+        .await;
     for pid in frozen {
         processes::thaw(pid);
     }
@@ -191,48 +201,48 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
         "switchover is not possible: no good candidates have been found",
     );
     let third = cluster.others(old)[1];
-    let (other, asked) = (&cluster.nodes[third].name, &cluster.nodes[to].name);
-    let instead = format!("Switched over to \"{other}\" instead of \"{asked}\"");
+    let (other, observer) = (&cluster.nodes[third].name, &cluster.nodes[to].name);
+    let instead = format!("Switched over to \"{other}\" instead of \"{observer}\"");
     let answer = (status, text.as_str());
     assert!(
         [called_off, refused, (200, instead.as_str())].contains(&answer),
         "{status} {text}"
     );
     let expected = if status == 200 { third } else { old };
-    crowd.await_flow(&cluster).await;
-    assert_eq!(cluster.await_whole(RETURN_S).await, expected);
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, expected);
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// A fast shutdown waits until every standby has the last record, and until every client that connects meanwhile has been rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover() {
-    let cluster = grown(None).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let cluster = start_cluster(None).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let (to, bystander) = (cluster.others(old)[0], cluster.others(old)[1]);
     let frozen = cluster.nodes[bystander].postgres.freeze_receiver();
-    crowd.await_flow(&cluster).await;
-    let (begun, since) = (cluster.nodes[old].log().len(), matriarch_base::clock::boot_ns());
+    clients.await_writes(&cluster).await;
+    let (started, since) = (cluster.nodes[old].log().len(), matriarch_base::clock::boot_ns());
     let body = switchover(&cluster, old, to);
     let node = &cluster.nodes[old];
     let stall_login = async {
         let is_stopping = async || {
             std::fs::read_to_string(node.data_dir().join("postmaster.pid"))
                 .is_ok_and(|text| text.contains("stopping"))
-                || node.log_since(begun).contains("terminating WAL sender")
+                || node.log_since(started).contains("terminating WAL sender")
         };
         cluster.until("the shutdown", RETURN_S, is_stopping).await;
         tokio::net::TcpStream::connect((node.ip, POSTGRES_PORT)).await
     };
-    let (answer, login) = tokio::join!(node.rest.order("POST", "/switchover", &body), stall_login);
+    let (answer, login) = tokio::join!(node.rest.request("POST", "/switchover", &body), stall_login);
     let _login = login.expect("the frozen standby delays the shutdown by a second");
     let expected = format!("Successfully switched over to \"{}\"", cluster.nodes[to].name);
-    assert_eq!(answer, (200, expected), "{}", cluster.portrait().await);
-    crowd.await_flow(&cluster).await;
+    assert_eq!(answer, (200, expected), "{}", cluster.diagnostics().await);
+    clients.await_writes(&cluster).await;
     cluster.nodes[bystander].postgres.discard_receiver(frozen);
-    assert_eq!(cluster.await_whole(RETURN_S).await, to);
-    let log = cluster.nodes[old].log_since(begun);
+    assert_eq!(cluster.await_converged(RETURN_S).await, to);
+    let log = cluster.nodes[old].log_since(started);
     assert!(
         log.contains("terminating WAL sender"),
         "it was not held up: {log}"
@@ -240,8 +250,8 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
     for word in ["using immediate shutdown", "rewinding", "copying the data"] {
         assert!(!log.contains(word), "{word}: {log}");
     }
-    let (verdict, writes) = crowd.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
     let gap_s = oracle::gap_s(&writes, since);
     eprintln!("gap {gap_s:.2} s beside a standby that stands still");
     assert!(gap_s < 10.0, "{gap_s} s without writes");
@@ -249,24 +259,25 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
-    let cluster = grown(None).await;
+    let cluster = start_cluster(None).await;
     let old = cluster.await_primary(20, |_| true).await;
     let node = &cluster.nodes[old];
     let body = format!(
         r#"{{"leader": "{}", "scheduled_at": "2099-01-01T00:00+00"}}"#,
         node.name
     );
-    let answer = node.rest.order("POST", "/switchover", &body).await;
+    let answer = node.rest.request("POST", "/switchover", &body).await;
     assert_eq!(answer, (202, "Switchover scheduled".to_owned()));
-    let document: serde_json::Value = serde_json::from_str(&cluster.latest(old, "/cluster").await).unwrap();
+    let document: serde_json::Value =
+        serde_json::from_str(&cluster.get_latest(old, "/cluster").await).unwrap();
     assert_eq!(
         document["scheduled_switchover"]["at"],
         "2099-01-01T00:00:00+00:00"
     );
     assert_eq!(document["scheduled_switchover"]["from"], node.name.as_str());
-    let answer = node.rest.order("DELETE", "/switchover", "").await;
+    let answer = node.rest.request("DELETE", "/switchover", "").await;
     assert_eq!(answer, (200, "scheduled switchover deleted".to_owned()));
-    let answer = node.rest.order("DELETE", "/switchover", "").await;
+    let answer = node.rest.request("DELETE", "/switchover", "").await;
     assert_eq!(answer, (404, "no switchover is scheduled".to_owned()));
     let soon = matriarch_base::clock::wall_ms() / 1_000 + 12;
     let find = format!(
@@ -275,31 +286,32 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     let at = node.postgres.sql(&find);
     let at = at.await.expect("a time");
     let body = format!(r#"{{"leader": "{}", "scheduled_at": "{at}"}}"#, node.name);
-    assert_eq!(node.rest.order("POST", "/switchover", &body).await.0, 202);
+    assert_eq!(node.rest.request("POST", "/switchover", &body).await.0, 202);
     // While it waits for its checkpoint, it can no longer be canceled.
     let checkpointer = node.postgres.checkpointer_pid();
     processes::freeze(checkpointer);
     let has_begun = async || node.log().contains("starting switchover");
     cluster.until("the switchover", FAILOVER_S, has_begun).await;
-    let listed: serde_json::Value = serde_json::from_str(&cluster.latest(old, "/procedures").await).unwrap();
+    let listed: serde_json::Value =
+        serde_json::from_str(&cluster.get_latest(old, "/procedures").await).unwrap();
     let path = format!("/procedures/{}", listed["procedures"][0]["id"]);
-    let (_, text) = node.rest.order("DELETE", &path, "").await;
+    let (_, text) = node.rest.request("DELETE", &path, "").await;
     assert!(text.contains("has begun and cannot be canceled"), "{text}");
     processes::thaw(checkpointer);
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 }
 
 /// Nobody else is there to tell what was acknowledged: only an operator's explicit word ends the wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmation() {
-    let mut cluster = with_one_that_stays().await;
+    let mut cluster = with_fixed_synchronous_standby().await;
     let old = cluster.await_primary(20, |_| true).await;
     let (standby, left) = synchronous(&cluster, old).await;
     // The standby first, which nobody replaces yet: with the primary gone it would be elected within half a second. The
     // data is gone for good, the votes are not.
     for node in [standby, old] {
-        cluster.nodes[node].kill_whole();
+        cluster.nodes[node].kill_all();
     }
     for node in [old, standby] {
         std::fs::remove_dir_all(cluster.nodes[node].data_dir()).expect("the data is removed");
@@ -308,7 +320,7 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
     let body = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[left].name);
     cluster
         .until("a refusal that names the word", 30, async || {
-            let (status, text) = cluster.nodes[left].rest.order("POST", "/failover", &body).await;
+            let (status, text) = cluster.nodes[left].rest.request("POST", "/failover", &body).await;
             status == 412 && text.contains("accept_data_loss")
         })
         .await;
@@ -317,7 +329,7 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
         r#"{{"candidate": "{}", "accept_data_loss": true}}"#,
         cluster.nodes[left].name
     );
-    let (status, text) = cluster.nodes[left].rest.order("POST", "/failover", &body).await;
+    let (status, text) = cluster.nodes[left].rest.request("POST", "/failover", &body).await;
     assert_eq!(
         (status, text),
         (
@@ -325,7 +337,7 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
             format!("Successfully failed over to \"{}\"", cluster.nodes[left].name)
         )
     );
-    cluster.await_whole(RETURN_S).await;
-    let history = cluster.latest(left, "/history").await;
+    cluster.await_converged(RETURN_S).await;
+    let history = cluster.get_latest(left, "/history").await;
     assert!(history.contains("(manual-failover)\""), "{history}");
 }

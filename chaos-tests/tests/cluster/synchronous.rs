@@ -12,7 +12,7 @@ fn options(mode: &'static str) -> Options {
 }
 
 async fn cluster(mode: &'static str) -> TestCluster {
-    TestCluster::grown(3, options(mode)).await
+    TestCluster::start(3, options(mode)).await
 }
 
 /// Waits until the primary's names are those of a settled set of `members` standbys.
@@ -44,24 +44,24 @@ fn names(cluster: &TestCluster, mode: &str, standbys: &[usize]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_failover_from_a_killed_node_waits_for_neither_lease_nor_fence_after() {
-    let patient = Options {
+    let tolerant = Options {
         dcs: vec!["fence_after: 30s".to_owned()],
         ..options("quorum")
     };
-    let mut cluster = TestCluster::grown(3, patient).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let mut cluster = TestCluster::start(3, tolerant).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     await_names(&cluster, old, &names(&cluster, "quorum", &cluster.others(old))).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let killed = matriarch_base::clock::boot_ns();
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     cluster.nodes[old].start();
-    cluster.await_whole(RETURN_S).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
+    cluster.await_converged(RETURN_S).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
     let gap_s = oracle::gap_s(&writes, killed);
     eprintln!("gap {gap_s:.2} s of a silence of 30 s");
-    verdict.demand_nothing_lost();
+    verdict.assert_nothing_lost();
     assert!(
         gap_s < 25.0,
         "the gap of {gap_s:.2} s is more than ten times what it may be"
@@ -74,15 +74,15 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
         parameters: vec!["max_wal_size: 8GB", "checkpoint_timeout: 1h"],
         ..options("quorum").with("synchronous_standby_timeout: 60")
     };
-    let cluster = TestCluster::grown(3, options).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let cluster = TestCluster::start(3, options).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     await_names(&cluster, old, &names(&cluster, "quorum", &cluster.others(old))).await;
     let redo = "CREATE TABLE much AS SELECT n, repeat('x', 1000) FROM generate_series(1, 100000) AS n";
     cluster.nodes[old].postgres.sql(redo).await.unwrap();
     for node in cluster.others(old) {
         cluster.await_streaming(node, RETURN_S).await;
     }
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     // From here on the primary alone has what it writes, so nobody is told that it is committed.
     for process in cluster.nodes[old].postgres.processes() {
         if process.title().contains("walsender") {
@@ -93,11 +93,11 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
     cluster.nodes[old].postgres.sql(tail).await.unwrap();
     let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].postgres.kill_postmaster();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |_| true).await;
-    let (verdict, writes) = crowd.judge(&cluster).await;
+    let (verdict, writes) = clients.verify(&cluster).await;
     eprintln!("gap {:.2} s", oracle::gap_s(&writes, killed));
-    verdict.demand_nothing_lost();
+    verdict.assert_nothing_lost();
     assert_ne!(new, old, "its redo was awaited");
     let kept = "SELECT to_regclass('tail') IS NULL";
     assert_eq!(
@@ -110,9 +110,9 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_promotes_the_only_synchronous_standby() {
     // Nobody else is chosen between the look and the fault.
-    let mut cluster = TestCluster::grown(3, options("on").with("synchronous_standby_timeout: 30")).await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Clients::gather(&cluster).await;
+    let mut cluster = TestCluster::start(3, options("on").with("synchronous_standby_timeout: 30")).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
     let each: Vec<String> = cluster
         .others(old)
         .iter()
@@ -130,41 +130,41 @@ async fn failover_promotes_the_only_synchronous_standby() {
             .filter(|shown| each.contains(shown) && settled.as_deref() == Some("true"))
     });
     let chosen = chosen.await;
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert_eq!(
         names(&cluster, "on", &[new]),
         chosen,
         "somebody else was promoted than who had everything"
     );
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_standbys_leave_the_synchronous_set_and_are_added_again_when_they_rejoin() {
     let mut cluster = cluster("quorum").await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let both = cluster.others(primary);
     await_names(&cluster, primary, &names(&cluster, "quorum", &both)).await;
-    let crowd = Clients::gather(&cluster).await;
-    cluster.nodes[both[0]].kill_whole();
+    let clients = Clients::start(&cluster).await;
+    cluster.nodes[both[0]].kill_all();
     await_names(&cluster, primary, &names(&cluster, "quorum", &both[1..])).await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.nodes[both[0]].start();
     await_names(&cluster, primary, &names(&cluster, "quorum", &both)).await;
-    crowd.await_flow(&cluster).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// Somebody takes the standbys from commits past the daemon. What is acknowledged until they are back is on one disk only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_loss() {
     let mut cluster = cluster("quorum").await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
     let both = names(&cluster, "quorum", &cluster.others(old));
     await_names(&cluster, old, &both).await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let changes = ["synchronous_standby_names = ''", "synchronous_commit = 'local'"];
     for (change, is_daemon_down) in changes
         .into_iter()
@@ -205,22 +205,22 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
         await_names(&cluster, old, &both).await;
         assert_eq!(node.postgres.sql("SHOW synchronous_commit").await.unwrap(), "on");
     }
-    cluster.nodes[old].kill_whole();
-    crowd.await_flow(&cluster).await;
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 /// Whether those who led since the logs were this long have said both, in this order; the primary has heard of it by then.
 fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
     let (alone, proved) = ("rule=unreplicated-commits", "rule=sync-settled");
-    let said = cluster
+    let log = cluster
         .nodes
         .iter()
         .zip(logs)
         .map(|(node, from)| node.log_since(*from));
-    let said = said.collect::<String>();
-    let mut lines: Vec<&str> = said
+    let log = log.collect::<String>();
+    let mut lines: Vec<&str> = log
         .lines()
         .filter(|line| line.contains(alone) || line.contains(proved))
         .collect();
@@ -232,14 +232,14 @@ fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode() {
     let mut cluster = cluster("quorum").await;
-    let (primary, _) = cluster.await_leader_elsewhere(20).await;
+    let (primary, _) = cluster.await_separate_raft_leader(20).await;
     await_names(
         &cluster,
         primary,
         &names(&cluster, "quorum", &cluster.others(primary)),
     )
     .await;
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let other = cluster.others(primary)[0];
     // A checkpoint of a large database takes minutes.
@@ -253,17 +253,17 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
             explained.is_some_and(|(_, text)| text.contains("is unreachable"))
         })
         .await;
-    crowd.writer.await_flow(&cluster, 100, 20).await;
+    clients.writer.await_writes(&cluster, 100, 20).await;
     cluster.nodes[primary].start();
     cluster
         .until("the daemon back", 20, async || {
             cluster.nodes[primary].rest.is_primary().await
         })
         .await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     // Nor does a change of the synchronous set wait for the checkpoint.
     let remaining = cluster.others(primary)[1];
-    cluster.nodes[other].kill_whole();
+    cluster.nodes[other].kill_all();
     await_names(&cluster, primary, &names(&cluster, "quorum", &[remaining])).await;
     processes::thaw(checkpointer);
     cluster.nodes[other].start();
@@ -272,8 +272,8 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
         postmaster,
         "PostgreSQL was restarted"
     );
-    assert_eq!(crowd.writer.connections(), 1, "the client noticed");
-    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    assert_eq!(clients.writer.connections(), 1, "the client noticed");
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -305,16 +305,16 @@ async fn load_balancers_find_the_synchronous_standbys_by_patronis_probes() {
             .await;
         cluster
             .until("nobody contradicts himself", RETURN_S, async || {
-                let mut said = 0;
+                let mut log = 0;
                 for node in cluster.others(primary) {
                     let counts = cluster.nodes[node].rest.patroni(flag).await.as_deref() == Some("true");
                     let probed = matches!(cluster.nodes[node].rest.get(probe).await, Some((200, _)));
                     if counts != probed {
                         return false;
                     }
-                    said += usize::from(counts);
+                    log += usize::from(counts);
                 }
-                said == count
+                log == count
             })
             .await;
         assert_eq!(cluster.nodes[primary].rest.patroni(flag).await, None);

@@ -3,7 +3,7 @@
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{Node, Options, Pinned, TestCluster, Writer, oracle, processes, writer};
+use matriarch_chaos::{Node, Options, PinnedWriter, TestCluster, Writer, oracle, processes, writer};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -27,7 +27,7 @@ async fn cluster_of(binary: &Path, has_backups: bool) -> TestCluster {
         node.install(binary);
         node.start();
     }
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster
 }
 
@@ -57,29 +57,29 @@ async fn await_outdated(cluster: &TestCluster, node: usize) {
 
 /// Completes the update of a node on which another binary was installed.
 async fn restart_rolling(cluster: &TestCluster, node: usize, clients: &Clients) {
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     await_outdated(cluster, node).await;
     let (code, text) = command(&cluster.nodes[node], "restart --rolling --force").await;
-    assert_eq!(code, 0, "{text}\n{}", cluster.portrait().await);
+    assert_eq!(code, 0, "{text}\n{}", cluster.diagnostics().await);
     assert_eq!(outdated(&cluster.nodes[node]), [0; 0]);
-    clients.await_flow(cluster).await;
+    clients.await_writes(cluster).await;
 }
 
 /// Makes a node the primary, and kills it.
 async fn fail_over_from(cluster: &mut TestCluster, node: usize, clients: &Clients) {
     switch_to(cluster, node, clients).await;
-    cluster.nodes[node].kill_whole();
+    cluster.nodes[node].kill_all();
     cluster.await_primary(FAILOVER_S, |primary| primary != node).await;
-    clients.await_flow(cluster).await;
+    clients.await_writes(cluster).await;
 }
 
 async fn switch_to(cluster: &TestCluster, node: usize, clients: &Clients) {
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     if primary != node {
         cluster.switch_over(primary, node).await;
     }
-    clients.await_flow(cluster).await;
-    cluster.await_whole(RETURN_S).await;
+    clients.await_writes(cluster).await;
+    cluster.await_converged(RETURN_S).await;
 }
 
 /// The contents of the files below a directory.
@@ -115,7 +115,7 @@ async fn return_by_snapshot(cluster: &mut TestCluster, node: usize) {
         let change = format!(r#"{{"maximum_lag_on_failover": {marker}}}"#);
         cluster.nodes[others[0]]
             .rest
-            .order("PATCH", "/config", &change)
+            .request("PATCH", "/config", &change)
             .await;
     }
     let own = snapshots(cluster, node);
@@ -150,7 +150,7 @@ async fn roll(cluster: &mut TestCluster, binary: &Path, clients: &Clients) {
     eprintln!("node3 fails, and returns with a snapshot of the next version");
     fail_over_from(cluster, 2, clients).await;
     return_by_snapshot(cluster, 2).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     let (code, text) = command(&cluster.nodes[0], "backup now").await;
     assert_eq!(code, 0, "{text}");
     cluster.nodes[2].install(binary);
@@ -167,9 +167,9 @@ async fn load(cluster: &TestCluster) -> Clients {
     }
     let clients = Clients {
         writer: Writer::start_through(config),
-        pinned: Pinned::start_all(cluster),
+        pinned: PinnedWriter::start_all(cluster),
     };
-    clients.await_flow(cluster).await;
+    clients.await_writes(cluster).await;
     clients
 }
 
@@ -178,15 +178,15 @@ async fn verify(cluster: &TestCluster, clients: Clients) -> usize {
     let mut commits = 0;
     for writes in [
         clients.writer.stop().await,
-        Pinned::stop_all(clients.pinned).await,
+        PinnedWriter::stop_all(clients.pinned).await,
     ] {
-        let verdict = oracle::judge(
+        let verdict = oracle::verify(
             cluster,
             cluster.await_primary(FAILOVER_S, |_| true).await,
             &writes,
         )
         .await;
-        verdict.demand_nothing_lost();
+        verdict.assert_nothing_lost();
         commits += verdict.acked;
     }
     commits
@@ -227,7 +227,7 @@ async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
 async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replaces_every_process() {
     let mut cluster = cluster_of(&matriarch_binary(), false).await;
     let clients = load(&cluster).await;
-    let standby = cluster.others(cluster.await_whole(RETURN_S).await)[0];
+    let standby = cluster.others(cluster.await_converged(RETURN_S).await)[0];
     cluster.nodes[standby].install(&matriarch_binary());
     await_outdated(&cluster, standby).await;
 
@@ -261,8 +261,8 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     processes::freeze(proxy.unwrap().pid);
     restart_rolling(&cluster, standby, &clients).await;
 
-    cluster.await_whole(RETURN_S).await;
-    cluster.nodes[standby].kill_whole();
+    cluster.await_converged(RETURN_S).await;
+    cluster.nodes[standby].kill_all();
     set_format(2);
     let before = files(&cluster.nodes[standby].dir);
     let file = cluster.nodes[standby].file();
@@ -272,18 +272,18 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     std::fs::write(raft.join("node.json"), "{").unwrap();
     let (code, text) = matriarch(&["check", file.to_str().unwrap()]).await;
     assert!(code == 1 && text.contains("node.json is damaged"), "{text}");
-    clients.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     verify(&cluster, clients).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guard_is_replaced_while_the_binary_is_missing() {
     let cluster = cluster_of(&matriarch_binary(), false).await;
-    let primary = &cluster.nodes[cluster.await_whole(RETURN_S).await];
+    let primary = &cluster.nodes[cluster.await_converged(RETURN_S).await];
     let guard = primary.guard_pid();
     std::fs::remove_file(primary.binary()).unwrap();
     primary.kill_guard();
     let is_replaced = async || primary.guard_pid().is_some_and(|new| Some(new) != guard);
     cluster.until("a new guard", RETURN_S, is_replaced).await;
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 }

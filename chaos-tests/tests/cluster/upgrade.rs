@@ -2,9 +2,9 @@
 //! other tests use (`.ci/versions`).
 
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Options, TestCluster, plain, processes};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain, processes};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ pub const READY_S: u64 = 600;
 pub struct Operator(pub String);
 
 impl Operator {
-    pub async fn try_say(&self, words: &str) -> (i32, String) {
+    pub async fn try_run(&self, words: &str) -> (i32, String) {
         let words: Vec<&str> = words.split(' ').collect();
         let words = [&["-c", &self.0, "upgrade"], words.as_slice()].concat();
         match tokio::time::timeout(Duration::from_secs(READY_S), matriarch(&words)).await {
-            Ok(said) => said,
+            Ok(output) => output,
             Err(_) => panic!(
                 "{words:?} has no end: {:?}",
                 matriarch(&["-c", &self.0, "upgrade", "status"]).await
@@ -32,26 +32,26 @@ impl Operator {
         cluster
             .until("the target instances follow", READY_S, async || {
                 tokio::time::sleep(Duration::from_millis(250)).await;
-                self.try_say("status").await.1.contains("\nReady")
+                self.try_run("status").await.1.contains("\nReady")
             })
             .await;
     }
 
     /// Expects a refusal with these words.
     pub async fn is_refused(&self, words: &str, why: &str) {
-        let (code, text) = self.try_say(words).await;
+        let (code, text) = self.try_run(words).await;
         assert!(code != 0 && text.contains(why), "{words}: {text}");
     }
 
-    pub async fn say(&self, words: &str) -> String {
-        let (code, text) = self.try_say(words).await;
+    pub async fn run(&self, words: &str) -> String {
+        let (code, text) = self.try_run(words).await;
         assert_eq!(code, 0, "{words}: {text}");
         text
     }
 }
 
 async fn version(cluster: &TestCluster) -> u32 {
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let sql = "SELECT current_setting('server_version_num')::int / 10000";
     cluster.nodes[primary]
         .postgres
@@ -65,7 +65,7 @@ async fn version(cluster: &TestCluster) -> u32 {
 /// A cluster, its operator, and the version that it can be upgraded to.
 pub async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
     let new = plain::newer_major()?;
-    let cluster = TestCluster::grown(3, options.upgradable()).await;
+    let cluster = TestCluster::start(3, options.upgradable()).await;
     let operator = Operator(cluster.nodes[0].file().display().to_string());
     Some((cluster, operator, new))
 }
@@ -77,7 +77,7 @@ pub fn logical() -> Options {
 }
 
 /// The first value of a query on the primary.
-async fn ask(cluster: &TestCluster, sql: &str) -> String {
+async fn query(cluster: &TestCluster, sql: &str) -> String {
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     cluster.nodes[primary]
         .postgres
@@ -90,12 +90,12 @@ async fn ask(cluster: &TestCluster, sql: &str) -> String {
 async fn start_unchecked(cluster: &TestCluster, operator: &Operator, fields: &str) {
     let body = format!(r#"{{"action": "start", {fields}}}"#);
     assert_eq!(
-        cluster.nodes[0].rest.order("POST", "/upgrade", &body).await.0,
+        cluster.nodes[0].rest.request("POST", "/upgrade", &body).await.0,
         202
     );
     let failure = format!("the cluster stays on PostgreSQL {}: pg_upgrade", plain::major());
     let has_failed = async || {
-        let status = operator.try_say("status").await.1;
+        let status = operator.try_run("status").await.1;
         status.contains("No upgrade is in progress") && status.contains(&failure)
     };
     cluster.until("pg_upgrade has failed", READY_S, has_failed).await;
@@ -105,7 +105,7 @@ async fn start_unchecked(cluster: &TestCluster, operator: &Operator, fields: &st
 fn include_settings(dir: &std::path::Path, more: &str) {
     let (base, included) = (dir.join("postgresql.base.conf"), dir.join("conf.d"));
     std::fs::create_dir(&included).unwrap();
-    give_to_postgres(&included);
+    chown_to_postgres(&included);
     std::fs::write(included.join("memory.conf"), "work_mem = 7MB\n").unwrap();
     let text = std::fs::read_to_string(&base).unwrap();
     std::fs::write(base, format!("{text}include_dir 'conf.d'\n{more}")).unwrap();
@@ -121,11 +121,11 @@ async fn major_upgrade_cutover_and_rollback() {
         .nodes
         .iter()
         .for_each(|node| include_settings(&node.data_dir(), ""));
-    ask(&cluster, "CREATE UNLOGGED TABLE cache AS SELECT 1 AS r").await;
+    query(&cluster, "CREATE UNLOGGED TABLE cache AS SELECT 1 AS r").await;
     operator
         .is_refused("cutover --force", "no upgrade is in progress")
         .await;
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await;
     sql("CREATE TABLE keyless (word text); INSERT INTO keyless VALUES ('a'), ('b')")
         .await
@@ -163,11 +163,11 @@ async fn major_upgrade_cutover_and_rollback() {
          CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION audit(); ALTER EVENT TRIGGER audit ENABLE ALWAYS")
         .await
         .unwrap();
-    let (code, said) = operator.try_say(&format!("check --to {new}")).await;
+    let (code, output) = operator.try_run(&format!("check --to {new}")).await;
     let obstacles = ["latin1 for database frozen", "own commands (audit)"];
     assert!(
-        code != 0 && obstacles.iter().all(|text| said.contains(text)),
-        "{said}"
+        code != 0 && obstacles.iter().all(|text| output.contains(text)),
+        "{output}"
     );
     sql("ALTER DATABASE frozen SET client_encoding = UNICODE; ALTER EVENT TRIGGER audit ENABLE")
         .await
@@ -190,18 +190,18 @@ async fn major_upgrade_cutover_and_rollback() {
     start_unchecked(&cluster, &operator, &format!(r#""to": {new}"#)).await;
     assert_eq!(cluster.nodes[primary].log().matches("step 2 of 6").count(), 1);
     sql("DROP TABLE odd").await.unwrap();
-    let crowd = Clients::gather(&cluster).await;
-    println!("{}", operator.say(&format!("start --to {new}")).await);
+    let clients = Clients::start(&cluster).await;
+    println!("{}", operator.run(&format!("start --to {new}")).await);
     let rest = &cluster.nodes[primary].rest;
     let scheduled = format!(
         r#"{{"leader": "{}", "scheduled_at": "2099-01-01T00:00+00"}}"#,
         cluster.nodes[primary].name
     );
-    assert_eq!(rest.order("POST", "/switchover", &scheduled).await.0, 202);
+    assert_eq!(rest.request("POST", "/switchover", &scheduled).await.0, 202);
     operator
         .is_refused("cutover --force", "a switchover is scheduled")
         .await;
-    assert_eq!(rest.order("DELETE", "/switchover", "").await.0, 200);
+    assert_eq!(rest.request("DELETE", "/switchover", "").await.0, 200);
     operator
         .is_refused(&format!("start --to {new}"), "(upgrade) is in progress")
         .await;
@@ -251,7 +251,7 @@ async fn major_upgrade_cutover_and_rollback() {
     assert!(!target.exists(), "the target instance is still running");
     cluster.nodes[standby].reap();
     cluster.nodes[standby].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     operator.await_ready(&cluster).await;
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await;
     let refused = sql("CREATE TABLE late (id int)").await.unwrap_err();
@@ -283,7 +283,7 @@ async fn major_upgrade_cutover_and_rollback() {
         .await
         .unwrap();
     sql("CREATE DATABASE late").await.unwrap();
-    let (_, refused) = operator.try_say("cutover --force").await;
+    let (_, refused) = operator.try_run("cutover --force").await;
     assert!(refused.contains("database late was created"), "{refused}");
     sql("DROP DATABASE late").await.unwrap();
     let hba = cluster.nodes[primary].data_dir().join("pg_hba.conf");
@@ -299,39 +299,39 @@ async fn major_upgrade_cutover_and_rollback() {
         ("rollback --force --verify", old),
         ("cutover --force", new),
     ] {
-        println!("{}", operator.say("status").await);
-        let before = cluster.await_whole(RETURN_S).await;
+        println!("{}", operator.run("status").await);
+        let before = cluster.await_converged(RETURN_S).await;
         let next_id = 1_000 * (changed + 1);
         let changes = format!(
             "UPDATE deferred SET n = n + 1; UPDATE forced SET n = n + 1; SELECT setval('counted_id_seq', {next_id}, false); ALTER ROLE late \
              VALID UNTIL '2099-01-01 00:00+02'"
         );
         cluster.nodes[before].postgres.sql(&changes).await.unwrap();
-        println!("{}", operator.say(step).await);
-        crowd.await_flow(&cluster).await;
+        println!("{}", operator.run(step).await);
+        clients.await_writes(&cluster).await;
         assert_eq!(version(&cluster).await, expected);
         operator.await_ready(&cluster).await;
         let carried = "SELECT concat_ws(' ', current_setting('work_mem'), (SELECT count(*) FROM cache), \
                        has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'), \
                        (SELECT datistemplate FROM pg_database WHERE datname = 'frozen'))";
-        assert_eq!(ask(&cluster, carried).await, "7MB 0 t f t");
+        assert_eq!(query(&cluster, carried).await, "7MB 0 t f t");
         let delegated = "SELECT string_agg(grantee::regrole::text, ' ') FROM pg_database, aclexplode(datacl) \
                          WHERE datname = 'postgres' AND grantor IN ('admin'::regrole, 'promoted'::regrole)";
-        assert_eq!(ask(&cluster, delegated).await, "kept");
+        assert_eq!(query(&cluster, delegated).await, "kept");
         assert_eq!(
-            ask(&cluster, "SELECT shobj_description('app'::regrole, 'pg_authid')").await,
+            query(&cluster, "SELECT shobj_description('app'::regrole, 'pg_authid')").await,
             "it's late"
         );
         if has_parameter_privileges {
             let granted = "SELECT concat_ws(' ', has_parameter_privilege('app', 'archive_command', 'alter system'), \
                            has_parameter_privilege('app', 'log_statement', 'set'), has_parameter_privilege('app', 'my.own', 'set'))";
-            assert_eq!(ask(&cluster, granted).await, "f t t");
+            assert_eq!(query(&cluster, granted).await, "f t t");
         }
         let role = "SELECT rolpassword LIKE 'SCRAM%' AND pg_has_role('late', 'pg_monitor', 'member') AND \
                     (SELECT setconfig = '{\"search_path=a, b\"}' FROM pg_db_role_setting WHERE setrole = r.oid) \
                     FROM pg_authid r WHERE rolname = 'late'";
         let next = "INSERT INTO counted DEFAULT VALUES RETURNING id";
-        let primary = cluster.await_whole(RETURN_S).await;
+        let primary = cluster.await_converged(RETURN_S).await;
         assert_eq!(
             cluster.nodes[primary].postgres.sql(role).await.as_deref(),
             Ok("t")
@@ -344,13 +344,13 @@ async fn major_upgrade_cutover_and_rollback() {
         assert_eq!(rows, Ok(format!("{changed} {changed} false")));
     }
     // A node that cannot read what its target instance holds removes nothing.
-    let damaged = cluster.others(cluster.await_whole(RETURN_S).await)[1];
+    let damaged = cluster.others(cluster.await_converged(RETURN_S).await)[1];
     let node = &cluster.nodes[damaged];
     std::fs::write(node.dir.join("raft/second/second.json"), "{").unwrap();
-    let (code, said) = operator.try_say("finish --force").await;
+    let (code, output) = operator.try_run("finish --force").await;
     assert!(
-        code == 3 && said.contains("Not verified") && said.contains("second.json"),
-        "{said}"
+        code == 3 && output.contains("Not verified") && output.contains("second.json"),
+        "{output}"
     );
     let second = node.data_dir().with_extension("second");
     cluster
@@ -358,9 +358,9 @@ async fn major_upgrade_cutover_and_rollback() {
             !second.join("postmaster.pid").exists()
         })
         .await;
-    let verdict = crowd.judge_across_versions(&cluster).await;
-    verdict.demand_nothing_lost();
-    let primary = cluster.await_whole(RETURN_S).await;
+    let verdict = clients.verify_across_versions(&cluster).await;
+    verdict.assert_nothing_lost();
+    let primary = cluster.await_converged(RETURN_S).await;
     cluster
         .until("the schema may be changed again", RETURN_S, async || {
             let created = cluster.nodes[primary]
@@ -420,10 +420,10 @@ async fn rollback_is_possible_again_after_a_failover() {
     let tables = "CREATE TABLE parent (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, r text); INSERT INTO parent (r) VALUES (chr(228)); \
                   CREATE TABLE parted (id int REFERENCES parent) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
                   INSERT INTO parted VALUES (1)";
-    ask(&cluster, tables).await;
-    ask(&cluster, "CREATE EXTENSION citext").await;
-    let crowd = Clients::gather(&cluster).await;
-    operator.say(&format!("start --to {new}")).await;
+    query(&cluster, tables).await;
+    query(&cluster, "CREATE EXTENSION citext").await;
+    let clients = Clients::start(&cluster).await;
+    operator.run(&format!("start --to {new}")).await;
     let address = format!(
         "host={} port=5000 user=postgres password={PASSWORD}",
         cluster.nodes[0].ip
@@ -437,7 +437,7 @@ async fn rollback_is_possible_again_after_a_failover() {
         .batch_execute("BEGIN; SET LOCAL app.tenant = 7; SET app.region = 8; COMMIT")
         .await
         .unwrap();
-    operator.say("cutover --force").await;
+    operator.run("cutover --force").await;
     assert_eq!(moved.execute(&typed, &[&"a"]).await.unwrap(), 1);
     assert_eq!(
         moved
@@ -448,7 +448,7 @@ async fn rollback_is_possible_again_after_a_failover() {
         "8"
     );
     operator.await_ready(&cluster).await;
-    let lost = cluster.await_whole(RETURN_S).await;
+    let lost = cluster.await_converged(RETURN_S).await;
     let second = format!(
         "host={} port={} user=postgres",
         cluster.nodes[lost].ip,
@@ -459,18 +459,21 @@ async fn rollback_is_possible_again_after_a_failover() {
         .is_refused("rollback --force --verify", "the rows of public.parent differ")
         .await;
 
-    cluster.nodes[lost].kill_whole();
+    cluster.nodes[lost].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != lost).await;
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.nodes[lost].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     operator.await_ready(&cluster).await;
-    operator.say("rollback --force --verify").await;
-    crowd.await_flow(&cluster).await;
+    operator.run("rollback --force --verify").await;
+    clients.await_writes(&cluster).await;
     assert_eq!(version(&cluster).await, plain::major());
     let found = "SELECT ascii(r) || ' ' || current_setting('work_mem') FROM parent JOIN parted USING (id)";
-    assert_eq!(ask(&cluster, found).await, "228 7MB");
-    crowd.judge_across_versions(&cluster).await.demand_nothing_lost();
+    assert_eq!(query(&cluster, found).await, "228 7MB");
+    clients
+        .verify_across_versions(&cluster)
+        .await
+        .assert_nothing_lost();
 }
 
 /// What target instances refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
@@ -488,9 +491,9 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
         "CREATE DATABASE \"other one\"",
         "CREATE TABLE odd (procedures regproc[])",
     ] {
-        ask(&cluster, sql).await;
+        query(&cluster, sql).await;
     }
-    let crowd = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     operator
         .is_refused(&format!("check --to {new}"), "large objects")
         .await;
@@ -500,12 +503,12 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
         .is_refused(&start, "a rehearsal with the schema of this cluster failed")
         .await;
     start_unchecked(&cluster, &operator, &format!(r#""to": {new}, "in_place": true"#)).await;
-    crowd.await_flow(&cluster).await;
-    ask(&cluster, "DROP TABLE odd").await;
+    clients.await_writes(&cluster).await;
+    query(&cluster, "DROP TABLE odd").await;
 
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let mark = cluster.nodes[primary].log().len();
-    operator.say(&format!("{start} --no-wait")).await;
+    operator.run(&format!("{start} --no-wait")).await;
     let second = cluster.nodes[primary].data_dir().with_extension("second");
     let restores = async || {
         cluster.nodes[primary].log_since(mark).contains("step 2 of 4")
@@ -516,7 +519,7 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
         .await;
     cluster.nodes[primary].kill_daemon();
     cluster.nodes[primary].start();
-    crowd.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     assert_eq!(version(&cluster).await, plain::major());
     cluster
         .until("nothing is left of the attempt", RETURN_S, async || {
@@ -526,41 +529,44 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
 
     // They stay open, so that no other file gets their numbers.
     let files = async |cluster: &TestCluster| {
-        let path = ask(cluster, "SELECT pg_relation_filepath('big')").await;
+        let path = query(cluster, "SELECT pg_relation_filepath('big')").await;
         [0, 1, 2].map(|node| std::fs::File::open(cluster.nodes[node].data_dir().join(&path)).unwrap())
     };
     let before = files(&cluster).await;
     let keytab = cluster.nodes[1].data_dir().join("pg_server.keytab");
     std::fs::write(&keytab, [5, 2, 0xff]).unwrap();
     let foreign = cluster.nodes[1].data_dir().with_extension("upgrading");
-    let has_ended = async || operator.say("status").await.contains("No upgrade");
+    let has_ended = async || operator.run("status").await.contains("No upgrade");
     cluster.until("the attempt has ended", RETURN_S, has_ended).await;
     assert!(!cluster.nodes[1].dir.join("raft/second").exists());
     std::fs::create_dir(&foreign).unwrap();
     operator.is_refused(&start, "the upgrade needs that path").await;
     std::fs::remove_dir(&foreign).unwrap();
-    let said = operator.say(&start).await;
-    println!("{said}");
-    assert!(said.contains("Estimated write downtime") && said.contains("only from a backup"));
+    let output = operator.run(&start).await;
+    println!("{output}");
+    assert!(output.contains("Estimated write downtime") && output.contains("only from a backup"));
     assert_eq!(version(&cluster).await, new);
     assert_eq!(std::fs::read(keytab).unwrap(), [5, 2, 0xff]);
     for (before, after) in before.iter().zip(files(&cluster).await) {
         assert_eq!(before.metadata().unwrap().ino(), after.metadata().unwrap().ino());
     }
-    let lost = cluster.await_whole(RETURN_S).await;
-    cluster.nodes[lost].kill_whole();
+    let lost = cluster.await_converged(RETURN_S).await;
+    cluster.nodes[lost].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != lost).await;
-    crowd.await_flow(&cluster).await;
-    ask(&cluster, "INSERT INTO cache VALUES (1); INSERT INTO big DEFAULT VALUES; SELECT bt_index_check('big_pkey', true)").await;
+    clients.await_writes(&cluster).await;
+    query(&cluster, "INSERT INTO cache VALUES (1); INSERT INTO big DEFAULT VALUES; SELECT bt_index_check('big_pkey', true)").await;
     assert_eq!(
-        ask(
+        query(
             &cluster,
             "SELECT count(*) || encode(lo_get(4711), 'escape') FROM big"
         )
         .await,
         "20001large"
     );
-    crowd.judge_across_versions(&cluster).await.demand_nothing_lost();
+    clients
+        .verify_across_versions(&cluster)
+        .await
+        .assert_nothing_lost();
 }
 
 /// The primary's daemon, guard or whole node dies at any moment of a switch: it has happened or not, and nothing acknowledged is lost.
@@ -569,13 +575,13 @@ async fn a_cutover_survives_the_crash_of_any_process() {
     let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
-    let crowd = Clients::gather(&cluster).await;
-    operator.say(&format!("start --to {new}")).await;
+    let clients = Clients::start(&cluster).await;
+    operator.run(&format!("start --to {new}")).await;
     for trial in 0..trials() {
-        let primary = cluster.await_whole(RETURN_S).await;
+        let primary = cluster.await_converged(RETURN_S).await;
         let chance = u64::from(std::process::id()) + 7 * trial;
         let moment = Duration::from_millis(100 + 211 * chance % 3_200);
-        let back = operator.say("status").await.contains("upgrade rollback");
+        let back = operator.run("status").await.contains("upgrade rollback");
         let kill = chance % 3;
         println!("trial {trial}: back {back}, after {moment:?}, kill {kill}");
         let step = if back {
@@ -585,7 +591,7 @@ async fn a_cutover_survives_the_crash_of_any_process() {
         };
         let switching = tokio::spawn({
             let operator = operator.clone();
-            async move { operator.try_say(step).await }
+            async move { operator.try_run(step).await }
         });
         tokio::time::sleep(moment).await;
         if kill != 1 {
@@ -602,25 +608,25 @@ async fn a_cutover_survives_the_crash_of_any_process() {
             tokio::time::sleep(Duration::from_secs(chance % 2 * 3)).await;
             cluster.nodes[primary].start();
         }
-        let (code, said) = switching.await.unwrap();
-        println!("{code}: {said}");
-        crowd.await_flow(&cluster).await;
-        cluster.await_whole(RETURN_S).await;
+        let (code, output) = switching.await.unwrap();
+        println!("{code}: {output}");
+        clients.await_writes(&cluster).await;
+        cluster.await_converged(RETURN_S).await;
         operator.await_ready(&cluster).await;
         let has_moved = (version(&cluster).await == new) != back;
         assert!(
             code == 3 || has_moved == (code == 0),
-            "exit status {code} is not the outcome: {said}"
+            "exit status {code} is not the outcome: {output}"
         );
     }
-    let verdict = crowd.judge_across_versions(&cluster).await;
-    verdict.demand_nothing_lost();
+    let verdict = clients.verify_across_versions(&cluster).await;
+    verdict.assert_nothing_lost();
 }
 
 /// `TRIALS=50` for more.
 fn trials() -> u64 {
-    let asked = std::env::var("TRIALS").ok();
-    asked.map_or(3, |count| count.parse().expect("TRIALS is a number"))
+    let value = std::env::var("TRIALS").ok();
+    value.map_or(3, |count| count.parse().expect("TRIALS is a number"))
 }
 
 fn kill_process(pid: i32) {

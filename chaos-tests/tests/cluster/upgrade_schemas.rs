@@ -5,7 +5,7 @@ use crate::upgrade::{Operator, READY_S, logical, upgradable};
 use crate::{RETURN_S, matriarch};
 use matriarch_base::clock;
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{TestCluster, plain};
 use matriarch_core::cluster::Code;
@@ -95,7 +95,7 @@ async fn cluster_with_room_for(databases: usize) -> Option<(TestCluster, Operato
     options.postgresql =
         "  recovery_conf: {restore_command: 'cp {dir}/../archive/%f %p 2>/dev/null'}\n".to_owned();
     let found = upgradable(options).await?;
-    give_to_postgres(found.0.dir());
+    chown_to_postgres(found.0.dir());
     Some(found)
 }
 
@@ -105,7 +105,7 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
     let Some((cluster, operator, new)) = cluster_with_room_for(TENANTS).await else {
         return;
     };
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let server = Server::of(&cluster, primary, new);
     let (shop, file) = (server.with("dbname=shop"), cluster.dir().join("schema.sql"));
     std::fs::write(&file, include_str!("upgrade_schema.sql")).unwrap();
@@ -136,7 +136,7 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
     .await;
     cluster
         .until("the attempt has ended", READY_S, async || {
-            operator.try_say("status").await.1.contains("No upgrade")
+            operator.try_run("status").await.1.contains("No upgrade")
         })
         .await;
     let unfrozen = server.dump(&["--schema-only"]);
@@ -211,8 +211,8 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         let clerk = "SELECT pg_has_role(oid, 'app', 'USAGE'), rolvaliduntil, (SELECT md5(s::text) FROM sample s) FROM pg_roles WHERE rolname = 'clerk'";
         let privileges = shop.sql(clerk);
         let before = server.dump(&["--data-only", "--exclude-database=postgres"]);
-        println!("{}", operator.say(&format!("{step} --force --verify")).await);
-        cluster.await_whole(RETURN_S).await;
+        println!("{}", operator.run(&format!("{step} --force --verify")).await);
+        cluster.await_converged(RETURN_S).await;
         assert_eq!(
             differences(
                 &before,
@@ -256,7 +256,7 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         }
     }
     operator.await_ready(&cluster).await;
-    operator.say("finish --force").await;
+    operator.run("finish --force").await;
     shop.sql("ALTER ROLE clerk INHERIT VALID UNTIL '2100-01-01'");
     assert_eq!(differences(&unfrozen, &server.dump(&["--schema-only"])), [""; 0]);
     for database in ["tenant1", "tenant2", "shop"] {
@@ -287,7 +287,7 @@ async fn a_hundred_databases_are_cut_over_and_rolled_back() {
     let Some((cluster, operator, new)) = cluster_with_room_for(DATABASES).await else {
         return;
     };
-    let server = Server::of(&cluster, cluster.await_whole(RETURN_S).await, new);
+    let server = Server::of(&cluster, cluster.await_converged(RETURN_S).await, new);
     let strategy = if plain::major() >= 15 {
         "STRATEGY file_copy"
     } else {
@@ -311,10 +311,10 @@ async fn a_hundred_databases_are_cut_over_and_rolled_back() {
         }
         println!(
             "{}{step}: {} ms",
-            operator.say(step).await,
+            operator.run(step).await,
             clock::now().since(began)
         );
-        cluster.await_whole(RETURN_S).await;
+        cluster.await_converged(RETURN_S).await;
         for tenant in &tenants {
             assert_eq!(
                 tenant.sql("WITH new AS (INSERT INTO t DEFAULT VALUES) SELECT count(*) FROM t"),
@@ -350,13 +350,13 @@ async fn background_workers_run_once_and_delay_no_cutover() {
         "pg_partman_bgw.role: postgres",
     ];
     let (cluster, operator, _) = upgradable(options).await.unwrap();
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     let server = Server::of(&cluster, primary, 18);
     server.sql("CREATE EXTENSION pg_cron; CREATE EXTENSION pg_partman; CREATE TABLE runs (minute timestamptz DEFAULT date_trunc('minute', now())); \
                 SELECT cron.schedule('* * * * *', 'INSERT INTO runs DEFAULT VALUES')");
     let extensions = "SELECT extname, extversion FROM pg_extension ORDER BY 1";
     let versions = server.sql(extensions);
-    operator.say("start --to 18").await;
+    operator.run("start --to 18").await;
     for step in ["cutover", "rollback"] {
         let runs = server.sql("TABLE runs");
         cluster
@@ -365,8 +365,8 @@ async fn background_workers_run_once_and_delay_no_cutover() {
             })
             .await;
         operator.await_ready(&cluster).await;
-        operator.say(&format!("{step} --force --verify")).await;
-        assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+        operator.run(&format!("{step} --force --verify")).await;
+        assert_eq!(cluster.await_converged(RETURN_S).await, primary);
         assert_eq!(
             server.sql("SELECT minute FROM runs GROUP BY 1 HAVING count(*) > 1"),
             ""
@@ -382,9 +382,9 @@ async fn check_names_what_would_fail(operator: &Operator, shop: &Server, new: u3
         "REVOKE SELECT ON information_schema.tables FROM PUBLIC; CREATE TABLE information_schema.mine ()",
     );
     shop.sql("CREATE RULE kept AS ON DELETE TO measurements DO INSTEAD NOTHING; ALTER TABLE measurements ENABLE ALWAYS RULE kept");
-    let (code, said) = operator.try_say(&format!("check --to {new}")).await;
-    println!("{said}");
-    let errors: String = said.lines().filter(|line| line.starts_with("error:")).collect();
+    let (code, output) = operator.try_run(&format!("check --to {new}")).await;
+    println!("{output}");
+    let errors: String = output.lines().filter(|line| line.starts_with("error:")).collect();
     let view = if new >= 17 {
         "materialized view public.totals"
     } else {
@@ -399,15 +399,15 @@ async fn check_names_what_would_fail(operator: &Operator, shop: &Server, new: u3
         "kept on",
         view,
     ] {
-        assert!(code != 0 && errors.contains(name), "{name}: {said}");
+        assert!(code != 0 && errors.contains(name), "{name}: {output}");
     }
     assert!(
-        said.contains("privileges on information_schema.tables, which"),
-        "{said}"
+        output.contains("privileges on information_schema.tables, which"),
+        "{output}"
     );
     shop.sql("DROP FUNCTION added; DROP TABLE information_schema.mine; GRANT SELECT ON information_schema.tables TO PUBLIC");
-    assert!(said.contains("as a superuser: public.plain(text)"), "{said}");
-    assert!(said.contains("citext stays at version 1.4"), "{said}");
+    assert!(output.contains("as a superuser: public.plain(text)"), "{output}");
+    assert!(output.contains("citext stays at version 1.4"), "{output}");
     shop.sql("ALTER DATABASE shop RESET array_nulls; DROP TABLE measurements; ALTER FUNCTION plain SET search_path = public; \
               ALTER FUNCTION headcount SET search_path = public");
 }
@@ -418,17 +418,17 @@ async fn unarchived_wal_is_kept(cluster: &TestCluster, operator: &Operator, comm
     std::fs::write(&marker, "").unwrap();
     operator.is_refused(command, "has not been archived").await;
     std::fs::remove_file(marker).unwrap();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 }
 
 async fn a_permanent_error_ends_the_attempt(operator: &Operator, shop: &Server, new: u32) {
-    operator.say(&format!("start --to {new}")).await;
+    operator.run(&format!("start --to {new}")).await;
     shop.with(&format!("port={}", POSTGRES_PORT + 1))
         .sql("INSERT INTO people VALUES (9, 'new')");
     shop.sql("INSERT INTO people VALUES (9, 'old')");
     let ended = async {
         loop {
-            let status = operator.try_say("status").await.1;
+            let status = operator.try_run("status").await.1;
             if status.contains("No upgrade is in progress") {
                 return status;
             }
@@ -448,10 +448,10 @@ async fn a_permanent_error_ends_the_attempt(operator: &Operator, shop: &Server, 
 async fn start_beside_a_long_reader(operator: &Operator, shop: &Server, new: u32) {
     let reader = shop.with("application_name=reader");
     let reading = std::thread::spawn(move || reader.try_sql("SELECT pg_sleep(600) FROM keyless"));
-    operator.say(&format!("start --to {new} --no-wait")).await;
+    operator.run(&format!("start --to {new} --no-wait")).await;
     let deadline = clock::now().plus(READY_S * 1_000);
     while !operator
-        .say("status")
+        .run("status")
         .await
         .contains("transactions that use public.keyless")
     {
@@ -462,7 +462,7 @@ async fn start_beside_a_long_reader(operator: &Operator, shop: &Server, new: u32
     shop.sql("DO $$ BEGIN FOR i IN 1..30 LOOP SET lock_timeout = '1s'; UPDATE keyless SET n = 0; COMMIT; PERFORM pg_sleep(0.1); END LOOP; END $$");
     shop.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = 'reader'");
     reading.join().unwrap().unwrap_err();
-    while !operator.say("status").await.contains("\nReady") {
+    while !operator.run("status").await.contains("\nReady") {
         assert!(clock::now() < deadline);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -504,11 +504,12 @@ fn the_freeze_has_no_side_effects(cluster: &TestCluster, shop: &Server) {
     shop.run("pg_dump", &[&dump]).unwrap();
     shop.sql("CREATE DATABASE restored");
     let restored = shop.with("dbname=restored");
-    let said = restored.run("psql", &["-Xq", &dump]).unwrap();
+    let output = restored.run("psql", &["-Xq", &dump]).unwrap();
     assert!(
-        said.lines()
+        output
+            .lines()
             .all(|line| !line.contains("ERROR") || line.contains("transaction_timeout")),
-        "{said}"
+        "{output}"
     );
     restored.sql("CREATE TABLE late (n int); UPDATE late SET n = 5; UPDATE computed SET n = 5; UPDATE keyless SET n = 5");
     shop.sql("DROP DATABASE restored");
@@ -519,7 +520,7 @@ fn the_freeze_has_no_side_effects(cluster: &TestCluster, shop: &Server) {
 #[ignore = "needs a dump: make test-long DUMP=file"]
 async fn a_dump_is_equal_across_cutover_and_rollback() {
     let (cluster, operator, new) = cluster_with_room_for(TENANTS).await.expect("a newer PostgreSQL");
-    let server = Server::of(&cluster, cluster.await_whole(RETURN_S).await, new);
+    let server = Server::of(&cluster, cluster.await_converged(RETURN_S).await, new);
     server
         .run(
             "psql",
@@ -527,9 +528,9 @@ async fn a_dump_is_equal_across_cutover_and_rollback() {
         )
         .unwrap();
     let before = server.dump(&["--no-unlogged-table-data"]);
-    println!("{}", operator.say(&format!("start --to {new}")).await);
+    println!("{}", operator.run(&format!("start --to {new}")).await);
     let frozen = server.dump(&["--no-unlogged-table-data"]);
-    println!("{}", operator.say("cutover --force --verify").await);
+    println!("{}", operator.run("cutover --force --verify").await);
     operator.await_ready(&cluster).await;
     // Two versions print some definitions differently.
     let changed = differences(&frozen, &server.dump(&["--no-unlogged-table-data"]));
@@ -539,9 +540,9 @@ async fn a_dump_is_equal_across_cutover_and_rollback() {
         frozen.len(),
         changed.join("\n")
     );
-    operator.say("rollback --force --verify").await;
+    operator.run("rollback --force --verify").await;
     operator.await_ready(&cluster).await;
-    operator.say("finish --force").await;
+    operator.run("finish --force").await;
     assert_eq!(
         differences(&before, &server.dump(&["--no-unlogged-table-data"])),
         [""; 0]

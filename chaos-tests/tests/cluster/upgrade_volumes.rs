@@ -6,10 +6,10 @@ use crate::upgrade_schemas::Server;
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::node::Node;
-use matriarch_chaos::{FORM_S, TestCluster, plain};
+use matriarch_chaos::{STARTUP_S, TestCluster, plain};
 
 /// A cluster of the version `old` that is not started yet, if this machine has both versions.
-fn spread_out(addresses: &Addresses, old: u32, new: u32) -> Option<(TestCluster, Operator)> {
+fn with_volumes(addresses: &Addresses, old: u32, new: u32) -> Option<(TestCluster, Operator)> {
     let programs = plain::bin_dir_of(old)
         .filter(|_| plain::bin_dir_of(new).is_some() && nix::unistd::Uid::effective().is_root());
     let Some(programs) = programs else {
@@ -20,7 +20,7 @@ fn spread_out(addresses: &Addresses, old: u32, new: u32) -> Option<(TestCluster,
     // As many as a target instance has, so that no restart is pending after a cutover.
     options.shared_parameters.push("max_worker_processes: 20");
     options.postgresql = format!("  bin_dir: {}\n", programs.display());
-    let cluster = crate::external_dirs::spread_out(addresses, options);
+    let cluster = crate::external_dirs::with_volumes(addresses, options);
     let operator = Operator(cluster.nodes[0].file().display().to_string());
     Some((cluster, operator))
 }
@@ -28,11 +28,11 @@ fn spread_out(addresses: &Addresses, old: u32, new: u32) -> Option<(TestCluster,
 /// Starts it with the mount point as the primary's data directory, and fills a table in the tablespace.
 async fn start(cluster: &mut TestCluster, new: u32) -> Server {
     cluster.nodes.iter_mut().for_each(Node::start);
-    let first = cluster.await_whole(FORM_S).await;
+    let first = cluster.await_converged(STARTUP_S).await;
     if first != 2 {
         cluster.switch_over(first, 2).await;
     }
-    let server = Server::of(cluster, cluster.await_whole(RETURN_S).await, new);
+    let server = Server::of(cluster, cluster.await_converged(RETURN_S).await, new);
     server.sql(&format!(
         "CREATE TABLESPACE fast LOCATION '{}/fast'",
         cluster.dir().display()
@@ -55,7 +55,7 @@ async fn await_backed_up(cluster: &TestCluster, operator: &Operator) {
 
 /// Waits until every member has so many rows, in the places that it had before the upgrade.
 async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     for node in &cluster.nodes {
         let sql = "SELECT concat_ws(' ', count(*), current_setting('server_version_num')::int / 10000, \
                    (SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'), bt_index_check('far_pkey', true)) FROM far";
@@ -85,14 +85,14 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
 async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
     let addresses = Addresses::take(3);
     let Some((mut cluster, operator)) =
-        spread_out(&addresses, 13, 15).filter(|_| matriarch_chaos::plain::has_pgbackrest())
+        with_volumes(&addresses, 13, 15).filter(|_| matriarch_chaos::plain::has_pgbackrest())
     else {
         return;
     };
     cluster.use_repository(None);
     let server = start(&mut cluster, 15).await;
     await_backed_up(&cluster, &operator).await;
-    operator.say("start --to 15").await;
+    operator.run("start --to 15").await;
     await_backed_up(&cluster, &operator).await;
     // A client that overrides the read-only default and reconnects at once, until the new version answers.
     let insistent = server.with("options=-cdefault_transaction_read_only=off");
@@ -101,7 +101,7 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
                      UPDATE far SET id = 1 WHERE id = 1; COMMIT; PERFORM pg_sleep(0.01); END LOOP; END $$";
         (0..10_000).any(|_| insistent.try_sql(write).is_ok())
     });
-    operator.say("cutover --force --verify").await;
+    operator.run("cutover --force --verify").await;
     assert!(writing.join().unwrap());
     server.sql("INSERT INTO far DEFAULT VALUES");
     await_rows(&cluster, 15, 1001).await;
@@ -118,7 +118,7 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
         (node, pid)
     });
     server.sql("SET synchronous_commit = local; INSERT INTO far DEFAULT VALUES");
-    cluster.nodes[2].kill_whole();
+    cluster.nodes[2].kill_all();
     for (node, pid) in receivers {
         cluster.nodes[node].postgres.discard_receiver(pid);
     }
@@ -131,14 +131,14 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
     await_rows(&cluster, 15, 1001).await;
     operator.await_ready(&cluster).await;
     await_backed_up(&cluster, &operator).await;
-    operator.say("rollback --force --verify").await;
+    operator.run("rollback --force --verify").await;
     server.sql("INSERT INTO far DEFAULT VALUES");
     await_rows(&cluster, 13, 1002).await;
     operator.await_ready(&cluster).await;
     await_backed_up(&cluster, &operator).await;
     run(&cluster, 0, 0, &["backup", "verify"]).await;
     server.sql("SELECT pg_create_restore_point('frozen')");
-    operator.say("finish --force").await;
+    operator.run("finish --force").await;
     await_backed_up(&cluster, &operator).await;
     server.sql("INSERT INTO far DEFAULT VALUES");
     let copy = run(&cluster, 0, 0, &["restore", "--to", "latest", "--side-copy"]).await;
@@ -170,7 +170,7 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
 #[ignore = "takes about six minutes: make test-long"]
 async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     let addresses = Addresses::take(3);
-    let Some((mut cluster, operator)) = spread_out(&addresses, 17, 18) else {
+    let Some((mut cluster, operator)) = with_volumes(&addresses, 17, 18) else {
         return;
     };
     let server = start(&mut cluster, 18).await;
@@ -195,8 +195,8 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     let changes = "SELECT string_agg(data, '') FROM pg_logical_slot_get_changes('consumer', NULL, NULL) WHERE data LIKE 'table%'";
     assert!(audited.sql(changes).ends_with(":-1"));
     // One member misses the upgrade, and is cloned while it still uses the old binaries.
-    operator.say("start --to 18 --in-place --force --no-wait").await;
-    cluster.nodes[1].kill_whole();
+    operator.run("start --to 18 --in-place --force --no-wait").await;
+    cluster.nodes[1].kill_all();
     let is_upgraded = async || {
         server
             .try_sql("SHOW server_version")
@@ -206,7 +206,7 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
         .until("the new version serves", READY_S, is_upgraded)
         .await;
     cluster.nodes[1].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     server.sql("INSERT INTO far DEFAULT VALUES");
     audited.sql("INSERT INTO logins VALUES (-2)");
     assert_eq!(
@@ -229,10 +229,10 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     if plain::bin_dir_of(19).is_some() {
         cluster
             .until("the upgrade has ended", READY_S, async || {
-                operator.try_say("status").await.1.contains("No upgrade")
+                operator.try_run("status").await.1.contains("No upgrade")
             })
             .await;
-        operator.say("check --to 19 --in-place").await;
+        operator.run("check --to 19 --in-place").await;
     }
 }
 
@@ -240,11 +240,11 @@ async fn login_triggers_write_to_one_version(operator: &Operator, server: &Serve
     server.sql("CREATE TABLE logins (id serial PRIMARY KEY); CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS \
                 'BEGIN IF NOT pg_is_in_recovery() THEN INSERT INTO public.logins DEFAULT VALUES; END IF; END'; \
                 CREATE EVENT TRIGGER note ON login EXECUTE FUNCTION note()");
-    operator.say("start --to 18").await;
+    operator.run("start --to 18").await;
     let target = server.with(&format!("port={}", matriarch_chaos::addresses::POSTGRES_PORT + 1));
     let used = "SELECT last_value FROM logins_id_seq";
     assert_eq!(target.sql(used), target.sql(used));
-    operator.say("finish --force").await;
+    operator.run("finish --force").await;
     server.sql("DROP EVENT TRIGGER note");
 }
 
@@ -252,7 +252,7 @@ async fn memberships_keep_their_grantors(cluster: &TestCluster, operator: &Opera
     server.sql("CREATE ROLE manager CREATEROLE; CREATE ROLE lead; CREATE ROLE clerk; GRANT pg_signal_backend TO pg_monitor");
     assert!(
         operator
-            .say("start --to 18")
+            .run("start --to 18")
             .await
             .contains("pg_monitor in pg_signal_backend")
     );
@@ -271,9 +271,9 @@ async fn memberships_keep_their_grantors(cluster: &TestCluster, operator: &Opera
     ] {
         server.sql(change);
         let before = server.sql(state);
-        operator.say(step).await;
+        operator.run(step).await;
         operator.await_ready(cluster).await;
         assert_eq!(server.sql(state), before);
     }
-    operator.say("finish --force").await;
+    operator.run("finish --force").await;
 }

@@ -20,8 +20,8 @@ async fn rows(cluster: &TestCluster, node: usize) -> String {
 
 /// A cluster with 1,000 rows on every member, and its primary.
 async fn filled(options: Options) -> (TestCluster, usize) {
-    let cluster = TestCluster::grown(3, options).await;
-    let primary = cluster.await_whole(RETURN_S).await;
+    let cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     sql(&cluster, primary, "CREATE TABLE kept (n int)").await;
     insert(&cluster, primary, 1_000).await;
     await_rows(&cluster, "1000").await;
@@ -35,9 +35,9 @@ async fn await_rows(cluster: &TestCluster, expected: &str) -> usize {
         rows(cluster, primary).await,
         expected,
         "{}",
-        cluster.portrait().await
+        cluster.diagnostics().await
     );
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     for node in cluster.others(primary) {
         let has_all = async || {
             let found = cluster.nodes[node]
@@ -119,12 +119,15 @@ async fn a_primary_restored_from_an_old_disk_snapshot_is_not_elected() {
     let old = cluster.dir().join("snapshot");
     snapshot(&cluster.nodes[primary], &old);
     // The ledger in the snapshot does not know the epoch that this begins.
-    let (status, text) = cluster.nodes[primary].rest.order("POST", "/restart", "{}").await;
+    let (status, text) = cluster.nodes[primary]
+        .rest
+        .request("POST", "/restart", "{}")
+        .await;
     assert_eq!(status, 200, "{text}");
-    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     insert(&cluster, primary, 49_000).await;
     for node in cluster.others(primary).into_iter().chain([primary]) {
-        cluster.nodes[node].kill_whole();
+        cluster.nodes[node].kill_all();
     }
     let node = &cluster.nodes[primary];
     restore(&old, [node.data_dir(), node.dir.join("raft")]);
@@ -146,7 +149,7 @@ async fn lose_unseen(
         .find(|node| *node != ahead)
         .unwrap();
     let old = cluster.dir().join("snapshot");
-    cluster.nodes[behind].kill_whole();
+    cluster.nodes[behind].kill_all();
     snapshot(&cluster.nodes[primary], &old);
     for _ in 0..3 {
         insert(cluster, primary, 1_000).await;
@@ -154,7 +157,7 @@ async fn lose_unseen(
     cluster.await_streaming(ahead, RETURN_S).await;
     await_received(cluster, primary, ahead).await;
     take_away(&mut cluster.nodes[ahead]);
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     // Only the data: with an old Raft store too, the two would have no majority.
     restore(&old, [cluster.nodes[primary].data_dir()]);
     for node in [primary, behind] {
@@ -180,16 +183,16 @@ async fn await_decision(cluster: &TestCluster, node: usize, mark: usize) -> &'st
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_rejoins_with_more_wal_is_kept_until_an_operator_discards_it() {
-    let (mut cluster, primary) = filled(Options::calm()).await;
+    let (mut cluster, primary) = filled(Options::long_lease()).await;
     let ahead = cluster.others(primary)[0];
-    lose_unseen(&mut cluster, primary, ahead, Node::kill_whole).await;
+    lose_unseen(&mut cluster, primary, ahead, Node::kill_all).await;
     let mark = cluster.nodes[ahead].log().len();
     cluster.nodes[ahead].start();
     assert_eq!(await_decision(&cluster, ahead, mark).await, "has diverged");
     assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
 
     // The record belongs to the data, and survives the node's identity.
-    cluster.nodes[ahead].kill_whole();
+    cluster.nodes[ahead].kill_all();
     cluster.nodes[ahead].wipe_raft();
     let mark = cluster.nodes[ahead].log().len();
     cluster.nodes[ahead].start();
@@ -197,7 +200,7 @@ async fn a_standby_that_rejoins_with_more_wal_is_kept_until_an_operator_discards
     assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
     let (status, text) = cluster.nodes[ahead]
         .rest
-        .order("POST", "/reinitialize", "{}")
+        .request("POST", "/reinitialize", "{}")
         .await;
     assert_eq!(status, 200, "{text}");
     await_rows(&cluster, "21000").await;
@@ -251,7 +254,7 @@ async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_count_in_electi
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, names[0], names[1]);
     let (_, answer) = cluster.nodes[primary]
         .rest
-        .order("POST", "/switchover", &body)
+        .request("POST", "/switchover", &body)
         .await;
     let primary = await_rows(&cluster, "10000").await;
     assert!(!answer.contains("Successfully"), "{answer}");
@@ -266,7 +269,7 @@ async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_count_in_electi
     let receiver = cluster.nodes[behind].postgres.freeze_receiver();
     let place = insert_marked(&cluster, primary, 1_000, 1_000).await;
     damage(&cluster.nodes[damaged], &place);
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     cluster.nodes[behind].postgres.discard_receiver(receiver);
     let has_reacted = async || {
         cluster.nodes[damaged].log().contains("standby is damaged") || cluster.primary().await.is_some()
@@ -314,7 +317,7 @@ async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
 async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_primary() {
     let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
     let (emptied, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
-    cluster.nodes[emptied].kill_whole();
+    cluster.nodes[emptied].kill_all();
     for file in std::fs::read_dir(cluster.nodes[emptied].data_dir().join("pg_wal")).unwrap() {
         let _ = std::fs::remove_file(file.unwrap().path());
     }
@@ -323,11 +326,11 @@ async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_prim
 
     // In a pause the dead primary remains the agreed one.
     cluster.configure(intact, r#"{"pause": true}"#).await;
-    cluster.nodes[primary].kill_whole();
+    cluster.nodes[primary].kill_all();
     let is_refused = async || {
         let (_, text) = cluster.nodes[intact]
             .rest
-            .order("POST", "/reinitialize", "{}")
+            .request("POST", "/reinitialize", "{}")
             .await;
         text.contains("Cluster has no leader")
     };

@@ -21,14 +21,14 @@ async fn assert_no_promotion(cluster: &TestCluster, standbys: &[usize]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashes_of_the_primary_lose_nothing_and_the_cluster_becomes_healthy_again() {
     let mut cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     cluster.nodes[await_redundancy(&cluster).await]
         .postgres
         .kill_postmaster();
-    clients.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
 
     let old = await_redundancy(&cluster).await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(WAIT_S, |node| node != old).await;
     let names = cluster.nodes[new]
         .postgres
@@ -38,7 +38,7 @@ async fn crashes_of_the_primary_lose_nothing_and_the_cluster_becomes_healthy_aga
         names.as_ref().is_ok_and(|names| names.starts_with("ANY 1")),
         "the new primary has no quorum: {names:?}"
     );
-    clients.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     let is_reported = async || cluster.nodes[new].try_command("status").await.0 != 0;
     cluster
         .until("status reports the lost member", WAIT_S, is_reported)
@@ -62,7 +62,7 @@ async fn crashes_of_the_primary_lose_nothing_and_the_cluster_becomes_healthy_aga
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_whose_daemon_hangs_is_fenced_and_does_not_resume_its_epoch() {
     let cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
     cluster.nodes[old].freeze_daemon();
     let promoted = async || {
@@ -87,14 +87,14 @@ async fn a_primary_whose_daemon_hangs_is_fenced_and_does_not_resume_its_epoch() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
     let mut cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
     let lagging = cluster.others(old)[0];
     let receiver = cluster.nodes[lagging].postgres.freeze_receiver();
-    clients.await_flow(&cluster).await;
-    cluster.nodes[old].kill_whole();
+    clients.await_writes(&cluster).await;
+    cluster.nodes[old].kill_all();
     cluster.nodes[lagging].postgres.discard_receiver(receiver);
-    clients.await_flow(&cluster).await;
+    clients.await_writes(&cluster).await;
     cluster.nodes[old].start();
 
     // Without any standby, the primary acknowledges commits alone.
@@ -103,8 +103,8 @@ async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
     cluster
         .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
         .await;
-    clients.await_flow(&cluster).await;
-    cluster.nodes[old].kill_whole();
+    clients.await_writes(&cluster).await;
+    cluster.nodes[old].kill_all();
     assert_no_promotion(&cluster, &cluster.others(old)).await;
     cluster.nodes[old].start();
     cluster
@@ -131,7 +131,7 @@ async fn a_diverged_primary_rejoins_without_its_unreplicated_rows() {
     cluster
         .sql("SET synchronous_commit = local; INSERT INTO t VALUES (1)")
         .await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     for (standby, receiver) in standbys.iter().zip(receivers) {
         cluster.nodes[*standby].postgres.discard_receiver(receiver);
     }
@@ -144,7 +144,7 @@ async fn a_diverged_primary_rejoins_without_its_unreplicated_rows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_no_write_is_accepted() {
     let mut cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let primary = await_redundancy(&cluster).await;
     // Their servers keep acknowledging commits, so only the lease can stop the primary.
     for standby in cluster.others(primary) {
@@ -171,7 +171,7 @@ async fn without_a_majority_no_write_is_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_invalid_input_nor_a_crash_in_a_pause_changes_the_cluster() {
     let cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let node = &cluster.nodes[0];
     let before = node.command("show-config").await;
     for (change, key) in [
@@ -199,10 +199,10 @@ async fn neither_invalid_input_nor_a_crash_in_a_pause_changes_the_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_wait_for_another_site() {
     let cluster = start(3, "--site a=node1,node2 --site b=node3").await;
-    if cluster.await_whole(WAIT_S).await == 2 {
+    if cluster.await_converged(WAIT_S).await == 2 {
         cluster.switch_over(2, 0).await;
     }
-    cluster.await_whole(WAIT_S).await;
+    cluster.await_converged(WAIT_S).await;
     let sql = "SELECT string_agg(application_name, ',') FROM pg_stat_replication WHERE sync_state <> 'async'";
     let is_remote = async || cluster.sql(sql).await == "node3";
     assert!(

@@ -15,7 +15,7 @@ mod procedures;
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{Clients, FORM_S, Node, TestCluster, generated, plain};
+use matriarch_chaos::{Clients, Node, STARTUP_S, TestCluster, generated, plain};
 
 /// Ten times what a failover and the return of the failed node take.
 const WAIT_S: u64 = 90;
@@ -24,18 +24,18 @@ const WAIT_S: u64 = 90;
 async fn start(count: usize, options: &str) -> TestCluster {
     let mut cluster = generated::cluster(count, options, |_| {}).await;
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     cluster
 }
 
 /// Waits until all standbys are in the settled quorum, and returns the primary.
 async fn await_redundancy(cluster: &TestCluster) -> usize {
     let is_redundant = async || {
-        let primary = cluster.await_whole(WAIT_S).await;
+        let primary = cluster.await_converged(WAIT_S).await;
         let sql =
             "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum' AND state = 'streaming'";
         let standbys = cluster.nodes[primary].postgres.sql(sql).await.ok()?;
-        (standbys == (cluster.nodes.len() - 1).to_string() && cluster.is_whole().await).then_some(primary)
+        (standbys == (cluster.nodes.len() - 1).to_string() && cluster.is_converged().await).then_some(primary)
     };
     cluster
         .find("all standbys are synchronous", WAIT_S, is_redundant)
@@ -44,8 +44,8 @@ async fn await_redundancy(cluster: &TestCluster) -> usize {
 
 /// Checks that nothing acknowledged is lost, that two servers never accepted writes at once, and that all copies are equal.
 async fn audit(cluster: &TestCluster, clients: Clients) {
-    clients.await_flow(cluster).await;
-    clients.judge(cluster).await.0.demand_nothing_lost();
+    clients.await_writes(cluster).await;
+    clients.verify(cluster).await.0.assert_nothing_lost();
     compare_copies(cluster).await;
 }
 
@@ -53,7 +53,7 @@ async fn audit(cluster: &TestCluster, clients: Clients) {
 async fn compare_copies(cluster: &TestCluster) {
     const AMCHECK: &str = "SELECT count(bt_index_check(indexrelid, true)) FROM pg_index";
     cluster.sql("CREATE EXTENSION IF NOT EXISTS amcheck").await;
-    let primary = cluster.await_whole(WAIT_S).await;
+    let primary = cluster.await_converged(WAIT_S).await;
     let expected = dump(&cluster.nodes[primary].ip.to_string(), POSTGRES_PORT);
     for standby in cluster.others(primary) {
         cluster.await_streaming(standby, WAIT_S).await;

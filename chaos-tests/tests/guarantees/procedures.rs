@@ -3,7 +3,7 @@
 use crate::{WAIT_S, audit, await_redundancy, compare_copies, dump, start};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{Clients, FORM_S, Node, TestCluster, Writer, generated, oracle, plain, writer};
+use matriarch_chaos::{Clients, Node, STARTUP_S, TestCluster, Writer, generated, oracle, plain, writer};
 use serde_json::json;
 use tokio_postgres::{Config, NoTls};
 
@@ -13,7 +13,7 @@ const PROXY_PORT: u16 = 5_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_moves_the_sessions_of_the_proxy() {
     let cluster = start(3, "--proxy").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
     let new = &cluster.nodes[cluster.others(old)[0]];
     let config: Config = format!(
@@ -51,7 +51,7 @@ async fn a_switchover_moves_the_sessions_of_the_proxy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_and_a_reinitialization_lose_nothing() {
     let cluster = start(3, "").await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     await_redundancy(&cluster).await;
     cluster.nodes[0]
         .command("edit-config --force -p max_connections=210")
@@ -78,11 +78,11 @@ async fn pgbackrest_alone_restores_a_backup_across_a_failover() {
     }
     let mut cluster = start(3, "--backup {repository}").await;
     cluster.take_backup().await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
-    cluster.nodes[old].kill_whole();
-    clients.await_flow(&cluster).await;
-    clients.judge(&cluster).await.0.demand_nothing_lost();
+    cluster.nodes[old].kill_all();
+    clients.await_writes(&cluster).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
     let new = &cluster.nodes[cluster.await_primary(WAIT_S, |_| true).await];
     let last = cluster
         .sql("SELECT pg_walfile_name(pg_create_restore_point('last')); SELECT pg_switch_wal()")
@@ -143,12 +143,12 @@ async fn a_major_upgrade_and_its_rollback_lose_nothing() {
     })
     .await;
     cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.await_whole(FORM_S).await;
+    cluster.await_converged(STARTUP_S).await;
     writer::prepare(&cluster).await;
     await_redundancy(&cluster).await;
     let node = &cluster.nodes[0];
     node.command(&format!("upgrade start --to {new} --force")).await;
-    let clients = Clients::gather(&cluster).await;
+    let clients = Clients::start(&cluster).await;
     for (step, major) in [("cutover", new), ("rollback", plain::major())] {
         let is_ready = async || {
             // Each call starts a process.
@@ -156,10 +156,10 @@ async fn a_major_upgrade_and_its_rollback_lose_nothing() {
             node.command("upgrade status").await.contains("\nReady")
         };
         cluster
-            .until("the target instances follow", FORM_S, is_ready)
+            .until("the target instances follow", STARTUP_S, is_ready)
             .await;
         node.command(&format!("upgrade {step} --force")).await;
-        clients.await_flow(&cluster).await;
+        clients.await_writes(&cluster).await;
         assert_eq!(
             cluster
                 .sql("SELECT current_setting('server_version_num')::int / 10000")
@@ -168,9 +168,9 @@ async fn a_major_upgrade_and_its_rollback_lose_nothing() {
         );
     }
     clients
-        .judge_across_versions(&cluster)
+        .verify_across_versions(&cluster)
         .await
-        .demand_nothing_lost();
+        .assert_nothing_lost();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,7 +184,7 @@ async fn a_site_switch_loses_nothing() {
     admit(&first, &second);
     admit(&second, &first);
     first.nodes[0].start();
-    first.await_whole(FORM_S).await;
+    first.await_converged(STARTUP_S).await;
     writer::prepare(&first).await;
     second.nodes[0].start();
     for site in [&first, &second] {
@@ -195,10 +195,11 @@ async fn a_site_switch_loses_nothing() {
                 .1
                 .contains("(reachable)")
         };
-        site.until("the other site is known", FORM_S, knows_other).await;
+        site.until("the other site is known", STARTUP_S, knows_other)
+            .await;
     }
     let writer = Writer::start(&first);
-    writer.await_flow(&first, 30, WAIT_S).await;
+    writer.await_writes(&first, 30, WAIT_S).await;
     first.nodes[0]
         .command(&format!(
             "site switch --force --to {}",
@@ -214,14 +215,14 @@ async fn a_site_switch_loses_nothing() {
             .as_deref(),
         Ok("f")
     );
-    oracle::judge(&second, 0, &writer.stop().await)
+    oracle::verify(&second, 0, &writer.stop().await)
         .await
-        .demand_nothing_lost();
+        .assert_nothing_lost();
 }
 
 /// Lets a site follow another, as docs/standby-cluster.md describes.
 fn admit(site: &TestCluster, other: &TestCluster) {
-    let authorities = [site, other].map(|cluster| std::fs::read(generated::authority(cluster)).unwrap());
+    let authorities = [site, other].map(|cluster| std::fs::read(generated::ca_file(cluster)).unwrap());
     std::fs::write(site.nodes[0].dir.join("ca.crt"), authorities.concat()).unwrap();
     site.edit_files(|text| {
         let mut file: serde_json::Value = serde_json::from_str(text).unwrap();

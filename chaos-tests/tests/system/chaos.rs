@@ -26,7 +26,7 @@ const TTL_MS: u64 = 2_000;
 /// A busy machine may be silent for longer than it should, and primacy moves then.
 const ATTEMPTS: usize = 3;
 /// Rows that show that writes flow.
-const FLOW: usize = 50;
+const MIN_WRITES: usize = 50;
 
 fn plan() -> Plan {
     Plan {
@@ -36,22 +36,22 @@ fn plan() -> Plan {
         kinds: Vec::new(),
         actions: Vec::new(),
         ttl_ms: TTL_MS,
-        loud: true,
+        verbose: true,
         upgrade: None,
         is_soak: false,
     }
 }
 
 /// Injects a fault under load, lets `meanwhile` run, undoes it, and asks the oracle.
-async fn under(
+async fn with_fault(
     fault: Fault,
     testbed: &mut Testbed,
     meanwhile: impl AsyncFnOnce(&Load, &InjectedFault),
 ) -> (UndoneFault, History) {
-    testbed.grow().await.unwrap();
+    testbed.start().await.unwrap();
     let load = Load::start(&testbed.cluster).await.unwrap();
     assert!(
-        load.flows(20, FAILOVER_S).await,
+        load.await_commits(20, FAILOVER_S).await,
         "no writes flow before the fault"
     );
     // This is setup, not a retry: nothing is injected while a busy node does not report in time that it is the primary.
@@ -63,7 +63,7 @@ async fn under(
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     };
-    eprintln!("{}: {}", fault.name(), injected.witness);
+    eprintln!("{}: {}", fault.name(), injected.evidence);
     meanwhile(&load, &injected).await;
     let until = boot_ns();
     assert_eq!(injected.heal(testbed).await, Vec::<String>::new());
@@ -74,7 +74,10 @@ async fn under(
     };
     let took = testbed.await_health(HEALTH_S).await.expect("everybody is back");
     eprintln!("healthy {took:.1} s after the end of {}", fault.name());
-    assert!(load.flows(20, FAILOVER_S).await, "no writes flow after the fault");
+    assert!(
+        load.await_commits(20, FAILOVER_S).await,
+        "no writes flow after the fault"
+    );
     let history = load.stop().await;
     let verdict = run::check_final_state(testbed, &history, std::slice::from_ref(&healed), &plan())
         .await
@@ -84,7 +87,7 @@ async fn under(
 }
 
 /// What was acknowledged while the fault lasted, by the node it hit and by the others.
-fn during(healed: &UndoneFault, history: &History) -> (Vec<Call>, Vec<Call>) {
+fn commits_during(healed: &UndoneFault, history: &History) -> (Vec<Call>, Vec<Call>) {
     let is_during = |call: &Call| call.end > healed.injected.since && call.end < healed.until;
     history
         .acknowledged()
@@ -94,8 +97,8 @@ fn during(healed: &UndoneFault, history: &History) -> (Vec<Call>, Vec<Call>) {
 }
 
 /// Asserts that the node that was hit accepted nothing a lease later and nothing beside another.
-fn demand_one_after_the_other(healed: &UndoneFault, history: &History) {
-    let (there, elsewhere) = during(healed, history);
+fn assert_no_overlap(healed: &UndoneFault, history: &History) {
+    let (on_target, elsewhere) = commits_during(healed, history);
     let first = elsewhere
         .iter()
         .map(|call| call.end)
@@ -103,11 +106,11 @@ fn demand_one_after_the_other(healed: &UndoneFault, history: &History) {
         .expect("another took over");
     eprintln!(
         "{} acknowledged there, {} elsewhere, the first {:.2} s after the cut",
-        there.len(),
+        on_target.len(),
         elsewhere.len(),
         seconds(first - healed.injected.since)
     );
-    let late: Vec<&Call> = there.iter().filter(|call| call.begin > first).collect();
+    let late: Vec<&Call> = on_target.iter().filter(|call| call.begin > first).collect();
     assert!(
         late.is_empty(),
         "acknowledged beside the new primary: {:?}",
@@ -122,11 +125,11 @@ fn a_partitioned_primary_stops_accepting_writes_before_another_starts() {
         "cut-primary",
         Some(Tool::Nft),
         async |testbed| {
-            let (healed, history) = under(Fault::CutPrimary, testbed, async |load, injected| {
+            let (healed, history) = with_fault(Fault::CutPrimary, testbed, async |load, injected| {
                 await_elsewhere(load, injected).await;
             })
             .await;
-            demand_one_after_the_other(&healed, &history);
+            assert_no_overlap(&healed, &history);
         },
     );
 }
@@ -140,12 +143,12 @@ fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced()
         ..Options::synchronous("quorum")
     };
     in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {
-        testbed.grow().await.unwrap();
-        let (primary, _) = testbed.cluster.await_leader_elsewhere(HEALTH_S).await;
+        testbed.start().await.unwrap();
+        let (primary, _) = testbed.cluster.await_separate_raft_leader(HEALTH_S).await;
         let (cluster, standbys) = (&testbed.cluster, testbed.cluster.others(primary));
         let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
-        let ways: Vec<_> = standbys.iter().flat_map(links).collect();
-        testbed.network.cut("primary", &ways).unwrap();
+        let directions: Vec<_> = standbys.iter().flat_map(links).collect();
+        testbed.network.cut("primary", &directions).unwrap();
         let is_announced = async |standby: usize| cluster.nodes[standbys[standby]].rest.is_primary().await;
         cluster
             .until("another primary", FAILOVER_S, async || {
@@ -168,10 +171,12 @@ fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
         ..Options::synchronous("quorum")
     };
     in_testbed(options, "cut-from-leader", Some(Tool::Nft), async |testbed| {
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         writer::prepare(&testbed.cluster).await;
         let client = Writer::start(&testbed.cluster);
-        client.await_flow(&testbed.cluster, FLOW, FAILOVER_S).await;
+        client
+            .await_writes(&testbed.cluster, MIN_WRITES, FAILOVER_S)
+            .await;
         let mut stayed = false;
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
@@ -184,9 +189,9 @@ fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
         }
         // The writes of all attempts are checked.
         let writes = client.stop().await;
-        let primary = testbed.cluster.await_whole(HEALTH_S).await;
-        let verdict = oracle::judge(&testbed.cluster, primary, &writes).await;
-        verdict.demand_nothing_lost();
+        let primary = testbed.cluster.await_converged(HEALTH_S).await;
+        let verdict = oracle::verify(&testbed.cluster, primary, &writes).await;
+        verdict.assert_nothing_lost();
         assert!(stayed, "the primary changed in every attempt");
     });
 }
@@ -194,11 +199,11 @@ fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
 /// Cuts the leader from the primary, and heals that once another leads and the lease would be over; whether the client
 /// noticed nothing.
 async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> bool {
-    let (primary, leader) = testbed.cluster.await_leader_elsewhere(HEALTH_S).await;
+    let (primary, leader) = testbed.cluster.await_separate_raft_leader(HEALTH_S).await;
     let before = client.connections();
-    let ways = Direction::both(Port::Node(primary), Port::Node(leader));
-    testbed.network.cut(name, &ways).unwrap();
-    let begun = boot_ns();
+    let directions = Direction::both(Port::Node(primary), Port::Node(leader));
+    testbed.network.cut(name, &directions).unwrap();
+    let started = boot_ns();
     let cluster = &testbed.cluster;
     cluster
         .until("another leader or another primary", FAILOVER_S, async || {
@@ -206,20 +211,20 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
             leads.is_some_and(|node| node != leader) || serves.is_some_and(|node| node != primary)
         })
         .await;
-    client.await_flow(cluster, FLOW, FAILOVER_S).await;
-    let over = begun + 8_000_000_000;
+    client.await_writes(cluster, MIN_WRITES, FAILOVER_S).await;
+    let over = started + 8_000_000_000;
     cluster
         .until("twice the time of a lease", FAILOVER_S, async || boot_ns() > over)
         .await;
-    client.await_flow(cluster, FLOW, FAILOVER_S).await;
+    client.await_writes(cluster, MIN_WRITES, FAILOVER_S).await;
     // The leader transfers the leadership, unless the third node has taken it first.
     let handed_over = cluster.raft_leader().await == Some(3 - primary - leader);
-    let swallowed = testbed.network.swallowed(name).unwrap();
+    let dropped = testbed.network.dropped_packets(name).unwrap();
     eprintln!(
-        "handed over: {handed_over}, new connections: {}, packets swallowed {swallowed:?}",
+        "handed over: {handed_over}, new connections: {}, packets swallowed {dropped:?}",
         client.connections() - before
     );
-    assert!(swallowed.iter().all(|packets| *packets > 0), "{swallowed:?}");
+    assert!(dropped.iter().all(|packets| *packets > 0), "{dropped:?}");
     testbed.network.heal(name).unwrap();
     handed_over && client.connections() == before
 }
@@ -231,11 +236,11 @@ fn failover_when_outgoing_traffic_of_the_primary_is_dropped() {
         "one-way-out",
         Some(Tool::Nft),
         async |testbed| {
-            let (healed, history) = under(Fault::OneWayOut, testbed, async |load, injected| {
+            let (healed, history) = with_fault(Fault::OneWayOut, testbed, async |load, injected| {
                 await_elsewhere(load, injected).await;
             })
             .await;
-            demand_one_after_the_other(&healed, &history);
+            assert_no_overlap(&healed, &history);
         },
     );
 }
@@ -247,11 +252,11 @@ fn failover_when_incoming_traffic_of_the_primary_is_dropped() {
         "one-way-in",
         Some(Tool::Nft),
         async |testbed| {
-            let (healed, history) = under(Fault::OneWayIn, testbed, async |load, injected| {
+            let (healed, history) = with_fault(Fault::OneWayIn, testbed, async |load, injected| {
                 await_elsewhere(load, injected).await;
             })
             .await;
-            demand_one_after_the_other(&healed, &history);
+            assert_no_overlap(&healed, &history);
         },
     );
 }
@@ -259,11 +264,11 @@ fn failover_when_incoming_traffic_of_the_primary_is_dropped() {
 /// Waits until rows were acknowledged by a node that the fault did not hit.
 async fn await_elsewhere(load: &Load, injected: &InjectedFault) {
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
-    while !load.flows_elsewhere(&injected.nodes, injected.since) {
+    while !load.has_committed_elsewhere(&injected.nodes, injected.since) {
         assert!(boot_ns() < end, "nobody took over");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    assert!(load.flows(100, FAILOVER_S).await, "writes stopped again");
+    assert!(load.await_commits(100, FAILOVER_S).await, "writes stopped again");
 }
 
 #[test]
@@ -273,7 +278,7 @@ fn no_node_accepts_writes_after_the_lease_expires_in_a_full_partition() {
         "cut-majority",
         Some(Tool::Nft),
         async |testbed| {
-            let (healed, history) = under(Fault::CutMajority, testbed, async |_, injected| {
+            let (healed, history) = with_fault(Fault::CutMajority, testbed, async |_, injected| {
                 // The time without a majority is what is tested.
                 let end = injected.since + (TTL_MS + 4_000) * 1_000_000;
                 while boot_ns() < end {
@@ -282,8 +287,8 @@ fn no_node_accepts_writes_after_the_lease_expires_in_a_full_partition() {
             })
             .await;
             let deadline = healed.injected.since + (TTL_MS + 300) * 1_000_000;
-            let (there, _) = during(&healed, &history);
-            let late: Vec<&Call> = there.iter().filter(|call| call.begin > deadline).collect();
+            let (on_target, _) = commits_during(&healed, &history);
+            let late: Vec<&Call> = on_target.iter().filter(|call| call.begin > deadline).collect();
             assert!(
                 late.is_empty(),
                 "acknowledged without a majority: {:?}",
@@ -312,7 +317,7 @@ fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail()
             ..plan()
         };
         let outcome = run::run(testbed, &plan, || false).await.unwrap();
-        eprintln!("{}\n{:?}", outcome.sentence(), outcome.verdict);
+        eprintln!("{}\n{:?}", outcome.summary(), outcome.verdict);
         assert_eq!(outcome.verdict.violations, Vec::<String>::new());
         assert!(!outcome.faults.is_empty(), "no fault hit: {:?}", outcome.missed);
 
@@ -354,7 +359,7 @@ async fn a_blocked_client_is_reported(production: &Production) {
 
 /// One row is kept from a member, a second-site member, the subscriber and the archive; and an index loses its entry.
 async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Production) {
-    let patience = Duration::from_secs(FAILOVER_S);
+    let timeout = Duration::from_secs(FAILOVER_S);
     let index = production.primary().await.unwrap();
     let primary = &production.members[index];
     let standby = &production.members[testbed.cluster.others(index)[0]];
@@ -366,7 +371,7 @@ async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Product
     sql(subscriber, "orders", "ALTER SUBSCRIPTION cdc DISABLE").await;
     let has_stopped = "NOT EXISTS (SELECT FROM pg_stat_subscription WHERE pid IS NOT NULL)";
     subscriber
-        .until("the worker's exit", patience, "orders", has_stopped)
+        .until("the worker's exit", timeout, "orders", has_stopped)
         .await
         .unwrap();
     let corrupt = "CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1'; \
@@ -379,7 +384,7 @@ async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Product
     sql(primary, "postgres", "SELECT pg_switch_wal()").await;
     let is_archived = format!("last_archived_wal >= '{segment}' FROM pg_stat_archiver");
     primary
-        .until("the segment's archiving", patience, "postgres", &is_archived)
+        .until("the segment's archiving", timeout, "postgres", &is_archived)
         .await
         .unwrap();
     let mut files = production.archive.files().unwrap().into_iter();
@@ -426,11 +431,11 @@ fn a_request_at_a_proxy_that_cannot_reach_the_primary_gets_an_error() {
         ..Options::synchronous("quorum")
     };
     in_testbed(options, "cut-proxy", Some(Tool::Nft), async |testbed| {
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         for is_isolated in [true, false] {
             let cluster = &testbed.cluster;
-            cluster.await_whole(HEALTH_S).await;
-            let (primary, leader) = cluster.await_leader_elsewhere(HEALTH_S).await;
+            cluster.await_converged(HEALTH_S).await;
+            let (primary, leader) = cluster.await_separate_raft_leader(HEALTH_S).await;
             let node = 3 - primary - leader;
             let target = format!(
                 "host={} port=5000 user=postgres password={PASSWORD}",
@@ -442,16 +447,16 @@ fn a_request_at_a_proxy_that_cannot_reach_the_primary_gets_an_error() {
             tokio::spawn(connection);
             client.batch_execute("BEGIN").await.unwrap();
             let peers = [primary].into_iter().chain(is_isolated.then_some(leader));
-            let ways: Vec<_> = peers
+            let directions: Vec<_> = peers
                 .flat_map(|peer| Direction::both(Port::Node(node), Port::Node(peer)))
                 .collect();
-            testbed.network.cut("proxy", &ways).unwrap();
-            let begun = boot_ns();
+            testbed.network.cut("proxy", &directions).unwrap();
+            let started = boot_ns();
             let answer = tokio::time::timeout(Duration::from_secs(130), client.batch_execute("COMMIT")).await;
             let error = answer.expect("an answer").unwrap_err();
             eprintln!(
                 "isolated: {is_isolated}; an error after {:.1} s",
-                seconds(boot_ns() - begun)
+                seconds(boot_ns() - started)
             );
             assert_eq!(error.code().map(|code| code.code()), Some("40003"), "{error:?}");
             testbed.network.heal("proxy").unwrap();
@@ -467,7 +472,7 @@ fn a_daemon_whose_syncs_fail_exits_with_an_error_and_does_not_abort() {
         "failed syncs",
         Some(Tool::Preload),
         async |testbed| {
-            testbed.grow().await.unwrap();
+            testbed.start().await.unwrap();
             for node in 0..3 {
                 let injected = Fault::SyncDaemon.inject(testbed, 3 * node as u64).await.unwrap();
                 let status = testbed.cluster.nodes[node].await_exit().await;

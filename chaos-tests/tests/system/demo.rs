@@ -105,8 +105,8 @@ fn victim(line: &str) -> i32 {
 }
 
 /// Waits until one node is primary and both others stream; says which one it is.
-async fn whole(ip: Ipv4Addr) -> u16 {
-    let look = async || {
+async fn await_converged(ip: Ipv4Addr) -> u16 {
+    let probe = async || {
         let (mut primary, mut streaming) = (None, 0);
         for node in 0..3 {
             if matches!(rest::get(ip, FIRST_REST + node, "/primary").await, Some((200, _))) {
@@ -121,7 +121,7 @@ async fn whole(ip: Ipv4Addr) -> u16 {
     };
     let wait = async {
         loop {
-            if let Some(primary) = look().await {
+            if let Some(primary) = probe().await {
                 return primary;
             }
             tokio::time::sleep(POLL).await;
@@ -213,7 +213,7 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     processes::kill_now(victim(&kill));
     demo.line("writes were interrupted for", 60).await;
 
-    let primary = whole(addresses.ip(0)).await;
+    let primary = await_converged(addresses.ip(0)).await;
     let is_daemon = |process: &processes::Process| process.args.get(1).is_some_and(|word| word == "run");
     let node = dir.join(format!("node{}", primary + 1));
     let daemon = processes::of(&node)
@@ -229,7 +229,7 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     processes::kill_now(daemon.pid);
     demo.line("writes were interrupted for", 60).await;
     demo.line("was restarted", 60).await;
-    whole(addresses.ip(0)).await;
+    await_converged(addresses.ip(0)).await;
 
     drop_a_table_and_get_it_back(&mut demo).await;
 

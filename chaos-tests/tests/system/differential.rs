@@ -6,8 +6,8 @@
 //! `SEED=17` shows one.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
 use matriarch_chaos::{plain, processes};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,9 +23,9 @@ const WORKERS: u64 = 3;
 const STREAMS: u64 = 240;
 const STEPS: u64 = 14;
 const PROXY_PORT: u16 = 5_000;
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// In a switchover the old server can be asked for so long.
-const HANDOVER: Duration = Duration::from_millis(80);
+const SWITCHOVER: Duration = Duration::from_millis(80);
 /// How an idle session ends that cannot be moved.
 const ENDED: &str = "57P01";
 /// A statement without a name that was parsed before the move.
@@ -52,9 +52,9 @@ impl Rng {
 #[derive(Clone, Debug)]
 enum Step {
     /// A Query.
-    Ask(String),
+    Query(String),
     /// Messages of the extended protocol, with a Sync at the end.
-    Say(Vec<(u8, Vec<u8>)>),
+    Extended(Vec<(u8, Vec<u8>)>),
     /// Somebody else changes something, in both databases.
     Meanwhile(String),
     /// Somebody else changes what the role gets at its next log-in.
@@ -204,8 +204,8 @@ fn stream(seed: u64) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..STEPS {
         steps.push(match rng.roll(20) {
-            0..=9 => Step::Ask(text(&mut rng)),
-            10..=13 => Step::Say(pipeline(&mut rng)),
+            0..=9 => Step::Query(text(&mut rng)),
+            10..=13 => Step::Extended(pipeline(&mut rng)),
             14 => Step::Meanwhile(
                 rng.one(&[
                     "ALTER TABLE rows ALTER at TYPE timestamptz",
@@ -240,7 +240,7 @@ impl Session {
     /// Sends the StartupMessage.
     fn start(at: (Ipv4Addr, u16), user: &str, database: &str) -> Self {
         let stream = TcpStream::connect(at).expect("it listens");
-        stream.set_read_timeout(Some(ANSWER)).unwrap();
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let options = format!("user\0{user}\0database\0{database}\0options\0-c search_path=mine\0\0");
         let length = u32::try_from(options.len() + 8).unwrap();
@@ -260,14 +260,14 @@ impl Session {
 
     fn open(at: (Ipv4Addr, u16), user: &str, database: &str) -> Self {
         let mut session = Self::start(at, user, database);
-        let welcome = session.hear();
-        assert_eq!(session.status, b'I', "{}", told(&welcome));
+        let startup = session.receive();
+        assert_eq!(session.status, b'I', "{}", describe(&startup));
         session
     }
 
-    fn say(&mut self, messages: &[Message]) -> Vec<Message> {
+    fn exchange(&mut self, messages: &[Message]) -> Vec<Message> {
         self.send(messages);
-        self.hear()
+        self.receive()
     }
 
     fn send(&mut self, messages: &[Message]) {
@@ -281,12 +281,12 @@ impl Session {
         let _ = self.stream.write_all(&bytes);
     }
 
-    fn ask(&mut self, text: &str) -> Vec<Message> {
-        self.say(&[(b'Q', format!("{text}\0").into_bytes())])
+    fn query(&mut self, text: &str) -> Vec<Message> {
+        self.exchange(&[(b'Q', format!("{text}\0").into_bytes())])
     }
 
     /// Until the server is ready for more, or has gone.
-    fn hear(&mut self) -> Vec<Message> {
+    fn receive(&mut self) -> Vec<Message> {
         let mut all = Vec::new();
         loop {
             while let Some((kind, body)) = self.next() {
@@ -302,14 +302,14 @@ impl Session {
                     }
                     b'G' => {
                         let rows = b"3\t2026-12-21 12:00\n".to_vec();
-                        let mut more = self.say(&[(b'd', rows), (b'c', Vec::new())]);
+                        let mut more = self.exchange(&[(b'd', rows), (b'c', Vec::new())]);
                         all.push((kind, body));
                         all.append(&mut more);
                         return all;
                     }
                     _ => {}
                 }
-                all.push((kind, neutral(kind, body)));
+                all.push((kind, normalize(kind, body)));
                 if kind == b'Z' {
                     return all;
                 }
@@ -321,8 +321,8 @@ impl Session {
                 Err(why) => {
                     assert!(
                         why.kind() != std::io::ErrorKind::WouldBlock,
-                        "no answer in {ANSWER:?}: {}",
-                        told(&all)
+                        "no answer in {RESPONSE_TIMEOUT:?}: {}",
+                        describe(&all)
                     );
                     break;
                 }
@@ -343,7 +343,7 @@ impl Session {
 }
 
 /// Without process ids, and without numbers of objects, which are others in another database.
-fn neutral(kind: u8, mut body: Vec<u8>) -> Vec<u8> {
+fn normalize(kind: u8, mut body: Vec<u8>) -> Vec<u8> {
     let own = |number: &mut [u8]| {
         if u32::from_be_bytes((&*number).try_into().unwrap()) >= 16_384 {
             number.fill(0);
@@ -366,7 +366,7 @@ fn neutral(kind: u8, mut body: Vec<u8>) -> Vec<u8> {
     body
 }
 
-fn told(messages: &[Message]) -> String {
+fn describe(messages: &[Message]) -> String {
     let mut text = String::new();
     for (kind, body) in messages {
         let body = String::from_utf8_lossy(body).replace('\0', " ");
@@ -405,7 +405,7 @@ struct Worker {
     proxied: String,
     at: [Ipv4Addr; 2],
     port: u16,
-    proxy: LoneProxy,
+    proxy: StandaloneProxy,
     epoch: u64,
     clean: bool,
     /// Whether the objects of its databases change settings beyond a transaction.
@@ -431,7 +431,7 @@ impl Worker {
             let mut admin = self.admin(database);
             let (user, local) = (&self.user, !self.has_effects);
             let name = if local { "statement_timeout" } else { "app.tenant" };
-            let made = admin.ask(&format!(
+            let created = admin.query(&format!(
                 "DROP SCHEMA IF EXISTS mine CASCADE; CREATE SCHEMA mine AUTHORIZATION {user}; SET ROLE {user}; \
                  SET search_path = mine; CREATE TABLE rows (n int, at timestamp); CREATE SEQUENCE counter; \
                  CREATE FUNCTION leave(text) RETURNS text LANGUAGE sql AS $$ SELECT set_config('work_mem', $1 || 'MB', {local}) $$; \
@@ -440,7 +440,7 @@ impl Worker {
                  $$ BEGIN PERFORM set_config('work_mem', '9MB', {local}); RETURN new; END $$; \
                  RESET ROLE; ALTER ROLE {user} IN DATABASE {database} RESET ALL"
             ));
-            assert_eq!(code(&made), None, "{}", told(&made));
+            assert_eq!(code(&created), None, "{}", describe(&created));
         }
         self.clean = true;
     }
@@ -448,15 +448,17 @@ impl Worker {
     fn change_primary(&mut self, planned: bool) {
         let next = self.at[usize::try_from((self.epoch + 1) % 2).unwrap()];
         if planned {
-            self.proxy.lead(self.epoch, None, Some((next, POSTGRES_PORT)));
-            std::thread::sleep(HANDOVER);
+            self.proxy
+                .set_primary(self.epoch, None, Some((next, POSTGRES_PORT)));
+            std::thread::sleep(SWITCHOVER);
         }
         self.epoch += 1;
-        self.proxy.lead(self.epoch, Some((next, POSTGRES_PORT)), None);
+        self.proxy
+            .set_primary(self.epoch, Some((next, POSTGRES_PORT)), None);
         // A request that overtook the order would still reach the old primary, and correctly end with 40003.
         let has_arrived = || {
             let mut probe = Session::open((self.at[0], self.port), &self.user, &self.proxied);
-            told(&probe.ask("SELECT inet_server_addr()")).contains(&next.to_string())
+            describe(&probe.query("SELECT inet_server_addr()")).contains(&next.to_string())
         };
         assert!(
             (0..1_000).any(|_| has_arrived()),
@@ -480,13 +482,13 @@ impl Worker {
         for step in stream(seed) {
             writeln!(history.0, "  {}", shown(&step)).unwrap();
             let (expected, found) = match &step {
-                Step::Ask(text) => (direct.ask(text), proxied.ask(text)),
-                Step::Say(messages) => (direct.say(messages), proxied.say(messages)),
+                Step::Query(text) => (direct.query(text), proxied.query(text)),
+                Step::Extended(messages) => (direct.exchange(messages), proxied.exchange(messages)),
                 Step::Meanwhile(text) if direct.status == b'I' => {
                     self.clean = false;
                     for database in [&self.direct, &self.proxied] {
                         self.admin(database)
-                            .ask(&format!("SET search_path = mine; {text}"));
+                            .query(&format!("SET search_path = mine; {text}"));
                     }
                     continue;
                 }
@@ -494,7 +496,7 @@ impl Worker {
                     self.clean = false;
                     let (user, database) = (&self.user, &self.proxied);
                     self.admin("postgres")
-                        .ask(&format!("ALTER ROLE {user} IN DATABASE {database} SET {setting}"));
+                        .query(&format!("ALTER ROLE {user} IN DATABASE {database} SET {setting}"));
                     continue;
                 }
                 Step::Move { planned } if direct.status == b'I' => {
@@ -507,7 +509,7 @@ impl Worker {
                 _ => continue,
             };
             if shows {
-                writeln!(history.0, "    {}\n    {}", told(&expected), told(&found)).unwrap();
+                writeln!(history.0, "    {}\n    {}", describe(&expected), describe(&found)).unwrap();
             }
             if expected == found {
                 continue;
@@ -519,8 +521,8 @@ impl Worker {
             assert!(
                 is_over || is_unparsed,
                 "SEED={seed}: another answer through the proxy\ndirectly: {}\nproxied:  {}",
-                told(&expected),
-                told(&found)
+                describe(&expected),
+                describe(&found)
             );
             let why = [code, field(&found, b'D').unwrap_or_default()].join(" ");
             *tally.ended.lock().unwrap().entry(why).or_default() += 1;
@@ -533,7 +535,7 @@ impl Worker {
 
 fn shown(step: &Step) -> String {
     match step {
-        Step::Say(messages) => told(messages),
+        Step::Extended(messages) => describe(messages),
         other => format!("{other:?}"),
     }
 }
@@ -561,7 +563,7 @@ impl Server {
             .tempdir()
             .unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        give_to_postgres(dir.path());
+        chown_to_postgres(dir.path());
         let at = [addresses.ip(0), addresses.ip(1)];
         let data = dir.path().join("data");
         plain::initdb(&data);
@@ -593,19 +595,19 @@ impl Server {
         std::fs::create_dir(&place).unwrap();
         let [user, direct, proxied] = ["user", "direct", "proxied"].map(|what| format!("{what}_{worker}"));
         let mut admin = Session::open((at[0], POSTGRES_PORT), "postgres", "postgres");
-        admin.ask("CREATE ROLE other");
+        admin.query("CREATE ROLE other");
         for text in [
             format!("CREATE ROLE {user} LOGIN"),
             format!("GRANT other TO {user}"),
             format!("CREATE DATABASE {direct}"),
             format!("CREATE DATABASE {proxied}"),
         ] {
-            let made = admin.ask(&text);
-            assert_eq!(code(&made), None, "{}", told(&made));
+            let created = admin.query(&text);
+            assert_eq!(code(&created), None, "{}", describe(&created));
         }
 
         let port = PROXY_PORT + 10 * u16::try_from(worker).unwrap();
-        let orders = ProxySetup {
+        let setup = ProxySetup {
             is_movable: true,
             ..ProxySetup::new(at[0], port, (at[1], POSTGRES_PORT))
         };
@@ -615,7 +617,7 @@ impl Server {
             proxied,
             at,
             port,
-            proxy: LoneProxy::start(&place, &orders),
+            proxy: StandaloneProxy::start(&place, &setup),
             epoch: 1,
             clean: false,
             has_effects: false,

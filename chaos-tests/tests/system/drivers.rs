@@ -1,7 +1,7 @@
 //! Sessions of real drivers through the built-in proxy, with and without TLS: what they notice of a switchover, of a killed server
 //! and of their own end. The drivers' programs are in `drivers/`; one whose driver is not installed is skipped by name.
 
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, certificate, processes};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, certificate, processes};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 const RW: u16 = 15_000;
 /// A driver that waits through a whole failover, on a machine where two dozen of them run at once.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 const RETURN_S: u64 = 120;
 
 /// A driver: its name, how to see whether it is installed, how its program is started.
@@ -97,11 +97,11 @@ async fn is_installed(driver: &Driver) -> bool {
     let mut check = Command::new(program);
     check.args(arguments).current_dir(dir()).stdin(Stdio::null());
     let status = check.stdout(Stdio::null()).stderr(Stdio::null()).status().await;
-    let there = status.is_ok_and(|status| status.success());
-    if !there {
+    let is_present = status.is_ok_and(|status| status.success());
+    if !is_present {
         matriarch_chaos::skipped!("{} is not installed (make test-drivers installs it)", driver.name);
     }
-    there
+    is_present
 }
 
 /// One session of a driver.
@@ -140,9 +140,9 @@ impl Session {
         }
     }
 
-    async fn hear(&mut self) -> String {
-        let answer = tokio::time::timeout(PATIENCE, self.answers.next_line()).await;
-        let answer = answer.unwrap_or_else(|_| panic!("{} says nothing for {PATIENCE:?}", self.name));
+    async fn read_response(&mut self) -> String {
+        let answer = tokio::time::timeout(WAIT_LIMIT, self.answers.next_line()).await;
+        let answer = answer.unwrap_or_else(|_| panic!("{} says nothing for {WAIT_LIMIT:?}", self.name));
         answer
             .unwrap()
             .unwrap_or_else(|| panic!("{} has ended", self.name))
@@ -151,7 +151,7 @@ impl Session {
 
 /// What the proxies say of sessions that were moved, and why others were not.
 async fn moves(cluster: &TestCluster) -> String {
-    let mut told = String::new();
+    let mut reported = String::new();
     for node in &cluster.nodes {
         let (_, metrics) = node.rest.get("/metrics").await.unwrap_or_default();
         let lines = metrics
@@ -159,21 +159,21 @@ async fn moves(cluster: &TestCluster) -> String {
             .filter(|line| line.contains("moved") && !line.ends_with(" 0"));
         lines
             .filter(|line| !line.starts_with('#'))
-            .for_each(|line| told += &format!("\n{}: {line}", node.name));
+            .for_each(|line| reported += &format!("\n{}: {line}", node.name));
     }
-    told
+    reported
 }
 
 /// Has all sessions do something at once, and returns what each answers.
-async fn all(sessions: &mut [Session], word: &str) -> Vec<String> {
+async fn all(sessions: &mut [Session], command: &str) -> Vec<String> {
     for session in &mut *sessions {
-        let said = session.words.write_all(format!("{word}\n").as_bytes()).await;
-        said.unwrap_or_else(|why| panic!("{} does not listen: {why}", session.name));
+        let written = session.words.write_all(format!("{command}\n").as_bytes()).await;
+        written.unwrap_or_else(|why| panic!("{} does not listen: {why}", session.name));
     }
     let mut answers = Vec::new();
     for session in sessions {
-        let answer = session.hear().await;
-        println!("{word}: {}: {answer}", session.name);
+        let answer = session.read_response().await;
+        println!("{command}: {}: {answer}", session.name);
         answers.push(answer);
     }
     answers
@@ -194,12 +194,12 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  hold_timeout: 60s\n"),
         parameters: certificate::PARAMETERS.to_vec(),
         max_connections: 100,
-        ..Options::calm()
+        ..Options::long_lease()
     };
     let mut cluster = TestCluster::new(3, options);
-    certificate::give_to(&cluster);
+    certificate::install(&cluster);
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(FORM_S).await;
+    let primary = cluster.await_converged(STARTUP_S).await;
     cluster
         .until("each proxy encrypts by itself", 30, async || {
             let shown = "the proxy presents certificate";
@@ -216,7 +216,7 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         }
     }
     for session in &mut sessions {
-        assert_eq!(session.hear().await, "ready", "{}", session.name);
+        assert_eq!(session.read_response().await, "ready", "{}", session.name);
     }
     let same = |answers: &[String]| answers.iter().all(|answer| answer == "same");
     assert!(same(&all(&mut sessions, "ask").await));
@@ -226,11 +226,11 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     cluster.switch_over(primary, next).await;
     let answers = all(&mut sessions, "ask").await;
     assert!(same(&answers), "after a switchover: {}", moves(&cluster).await);
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 
     // In a transaction: it is broken, or committed, and everybody is told which.
-    let begun = all(&mut sessions, "begin").await;
-    assert!(begun.iter().all(|answer| answer == "begun"));
+    let started = all(&mut sessions, "begin").await;
+    assert!(started.iter().all(|answer| answer == "begun"));
     cluster.switch_over(next, primary).await;
     let ended = all(&mut sessions, "commit").await;
     assert!(
@@ -246,7 +246,7 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         committed.to_string(),
         "rows that are there, and that were acknowledged"
     );
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
 
     // The server is killed: nobody can ask it what a session has there.
     assert!(same(&all(&mut sessions, "ask").await));
@@ -260,9 +260,9 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         .await;
     let answers = all(&mut sessions, "ask").await;
     for (session, answer) in sessions.iter().zip(answers) {
-        let fits = answer.starts_with("ended ");
+        let accept = answer.starts_with("ended ");
         assert!(
-            fits,
+            accept,
             "{} after a killed server: {answer} {}",
             session.name,
             moves(&cluster).await
@@ -271,7 +271,7 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
 
     let closed = all(&mut sessions, "close").await;
     assert!(closed.iter().all(|answer| answer == "closed"));
-    let primary = cluster.await_whole(RETURN_S).await;
+    let primary = cluster.await_converged(RETURN_S).await;
     cluster
         .until("no session is left behind", 20, async || {
             let left = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \

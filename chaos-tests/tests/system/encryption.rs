@@ -1,8 +1,8 @@
 //! Clients that encrypt, and the ways in which they log in, at the built-in proxy in front of one real server.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
 use matriarch_chaos::{certificate, plain, processes};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
@@ -31,7 +31,7 @@ struct Site {
     certificate: PathBuf,
     data: PathBuf,
     // In the order in which they are dropped.
-    _proxy: LoneProxy,
+    _proxy: StandaloneProxy,
     _dir: tempfile::TempDir,
     _addresses: Addresses,
 }
@@ -49,7 +49,7 @@ impl Site {
         let at = addresses.ip(0);
         let dir = tempfile::Builder::new().prefix("encryption-").tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        give_to_postgres(dir.path());
+        chown_to_postgres(dir.path());
         let data = dir.path().join("data");
         plain::initdb(&data);
         let rules =
@@ -70,7 +70,7 @@ impl Site {
         plain::start(&data, &options);
         let place = dir.path().join("proxy");
         std::fs::create_dir(&place).unwrap();
-        let orders = ProxySetup {
+        let setup = ProxySetup {
             is_movable: true,
             certificate: Some((file.clone(), key)),
             ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
@@ -79,7 +79,7 @@ impl Site {
             at,
             certificate: file,
             data,
-            _proxy: LoneProxy::start(&place, &orders),
+            _proxy: StandaloneProxy::start(&place, &setup),
             _dir: dir,
             _addresses: addresses,
         };
@@ -119,12 +119,12 @@ impl Site {
         stream
             .write_all(&[&length[..], &[0, 3, 0, 0], body].concat())
             .unwrap();
-        let mut said = Vec::new();
-        while !said.ends_with(b"Z\0\0\0\x05I") {
+        let mut received = Vec::new();
+        while !received.ends_with(b"Z\0\0\0\x05I") {
             let mut buffer = [0; 1_000];
             let got = stream.read(&mut buffer).unwrap();
-            assert!(got > 0, "{}", String::from_utf8_lossy(&said));
-            said.extend(&buffer[..got]);
+            assert!(got > 0, "{}", String::from_utf8_lossy(&received));
+            received.extend(&buffer[..got]);
         }
         stream
     }
@@ -215,11 +215,11 @@ fn a_half_closed_client_gets_its_results_and_termination_is_relayed_immediately(
 
     // An administrator ends an idle session.
     let mut stream = site.raw();
-    let begun = matriarch_base::clock::boot_ns();
+    let started = matriarch_base::clock::boot_ns();
     site.direct("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'trusted'");
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).unwrap();
-    let waited = Duration::from_nanos(matriarch_base::clock::boot_ns() - begun);
+    let waited = Duration::from_nanos(matriarch_base::clock::boot_ns() - started);
     assert!(String::from_utf8_lossy(&answer).contains("57P01"), "{answer:?}");
     assert!(waited < AT_ONCE, "told after {waited:?}");
 }

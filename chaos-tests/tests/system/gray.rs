@@ -12,8 +12,12 @@ const HEALTH_S: u64 = 120;
 
 /// Injects the faults one after the other, and checks that no acknowledged row is lost. `FAULTS=a,b` selects others.
 fn survives(tool: Tool, faults: &[Fault]) {
-    let named = std::env::var("FAULTS")
-        .map(|names| names.split(',').map(|name| Fault::named(name).unwrap()).collect());
+    let named = std::env::var("FAULTS").map(|names| {
+        names
+            .split(',')
+            .map(|name| Fault::from_name(name).unwrap())
+            .collect()
+    });
     let faults: Vec<Fault> = named.unwrap_or_else(|_| faults.to_vec());
     let profile = Profile::Production {
         has_standby_site: false,
@@ -28,21 +32,21 @@ fn survives(tool: Tool, faults: &[Fault]) {
         "partial failures",
         Some(tool),
         async |testbed| {
-            testbed.grow_with_stanza().await.unwrap();
+            testbed.start_with_stanza().await.unwrap();
             writer::prepare(&testbed.cluster).await;
             let writer = Writer::start_paced(&testbed.cluster, Duration::from_millis(50));
             for (pick, fault) in (0..).zip(&faults) {
                 let injected = fault.inject(testbed, pick).await.unwrap();
-                eprintln!("{}: {}", fault.name(), injected.witness);
+                eprintln!("{}: {}", fault.name(), injected.evidence);
                 testbed.await_health(HEALTH_S).await.unwrap();
             }
             let writes = writer.stop().await;
             let primary = testbed.cluster.await_primary(HEALTH_S, |_| true).await;
-            oracle::judge(&testbed.cluster, primary, &writes)
+            oracle::verify(&testbed.cluster, primary, &writes)
                 .await
-                .demand_nothing_lost();
+                .assert_nothing_lost();
             assert_eq!(testbed.violations, Vec::<String>::new());
-            assert_eq!(testbed.gave_up, []);
+            assert_eq!(testbed.daemon_exits, []);
         },
     );
 }
@@ -96,17 +100,17 @@ fn an_impaired_standby_loses_its_roles_and_does_not_affect_the_primary() {
 #[test]
 fn a_wal_sender_with_a_dead_connection_releases_its_slot() {
     in_testbed(
-        Options::calm(),
+        Options::long_lease(),
         "a dead WAL sender",
         Some(Tool::Nft),
         async |testbed| {
-            testbed.grow().await.unwrap();
+            testbed.start().await.unwrap();
             let cluster = &testbed.cluster;
-            let (primary, leader) = cluster.await_leader_elsewhere(HEALTH_S).await;
+            let (primary, leader) = cluster.await_separate_raft_leader(HEALTH_S).await;
             cluster.sql("ALTER SYSTEM SET wal_sender_timeout = 0").await;
             cluster.sql("SELECT pg_reload_conf()").await;
-            let ways = Direction::both(Port::Node(primary), Port::Node(3 - primary - leader));
-            testbed.network.cut("dead", &ways).unwrap();
+            let directions = Direction::both(Port::Node(primary), Port::Node(3 - primary - leader));
+            testbed.network.cut("dead", &directions).unwrap();
             let active = "SELECT count(*) FROM pg_replication_slots WHERE active";
             cluster
                 .until("a free slot", HEALTH_S, async || cluster.sql(active).await == "1")
@@ -123,16 +127,16 @@ fn with_a_long_ttl_a_primary_that_is_silent_for_two_seconds_stays() {
         ..Options::default()
     };
     in_testbed(options, "a long ttl", Some(Tool::Nft), async |testbed| {
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         let cluster = &testbed.cluster;
-        let (primary, _) = cluster.await_leader_elsewhere(HEALTH_S).await;
+        let (primary, _) = cluster.await_separate_raft_leader(HEALTH_S).await;
         let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
         let others = cluster.others(primary).into_iter();
-        let ways = others.flat_map(|other| Direction::both(Port::Node(primary), Port::Node(other)));
-        testbed.network.cut("stall", &Vec::from_iter(ways)).unwrap();
+        let directions = others.flat_map(|other| Direction::both(Port::Node(primary), Port::Node(other)));
+        testbed.network.cut("stall", &Vec::from_iter(directions)).unwrap();
         tokio::time::sleep(Duration::from_secs(2)).await;
         testbed.network.heal("stall").unwrap();
-        assert_eq!(cluster.await_whole(HEALTH_S).await, primary);
+        assert_eq!(cluster.await_converged(HEALTH_S).await, primary);
         assert_eq!(cluster.nodes[primary].postgres.postmaster_pid(), postmaster);
     });
 }

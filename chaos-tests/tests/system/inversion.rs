@@ -1,10 +1,10 @@
 //! Clusters without Matriarch, in which the judge must find what Matriarch prevents: a judge that never frowns is none.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::{Options, Pinned, TestCluster, Writer, oracle, plain, processes, writer};
+use matriarch_chaos::{Options, PinnedWriter, TestCluster, Writer, oracle, plain, processes, writer};
 
 /// A primary and a standby that nobody looks after, in the places of two nodes.
-async fn orphans() -> TestCluster {
+async fn unmanaged_pair() -> TestCluster {
     let cluster = TestCluster::new(2, Options::default());
     let (primary, standby) = (&cluster.nodes[0], &cluster.nodes[1]);
     plain::initdb(&primary.data_dir());
@@ -39,8 +39,8 @@ fn options(cluster: &TestCluster, node: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoting_a_standby_while_the_primary_runs_is_detected_as_split_brain() {
-    let cluster = orphans().await;
-    let pinned = Pinned::start_all(&cluster);
+    let cluster = unmanaged_pair().await;
+    let pinned = PinnedWriter::start_all(&cluster);
     cluster
         .until("rows on the old primary", 20, async || {
             pinned[0].last_ack().is_some()
@@ -59,29 +59,29 @@ async fn promoting_a_standby_while_the_primary_runs_is_detected_as_split_brain()
             pinned[0].last_ack().is_some_and(|at| at > since + 500_000_000)
         })
         .await;
-    let writes = Pinned::stop_all(pinned).await;
-    let verdict = oracle::judge(&cluster, 1, &writes).await;
+    let writes = PinnedWriter::stop_all(pinned).await;
+    let verdict = oracle::verify(&cluster, 1, &writes).await;
     assert!(!verdict.overlaps.is_empty(), "the judge saw nothing: {verdict:?}");
     assert!(!verdict.lost.is_empty(), "the judge missed the lost rows");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_and_duplicate_rows_are_detected() {
-    let cluster = orphans().await;
+    let cluster = unmanaged_pair().await;
     let client = Writer::start(&cluster);
-    client.await_flow(&cluster, 50, 20).await;
+    client.await_writes(&cluster, 50, 20).await;
     let writes = client.stop().await;
-    oracle::judge(&cluster, 0, &writes).await.demand_nothing_lost();
-    let spoil = "DELETE FROM judge WHERE seq = 10; INSERT INTO judge VALUES (0, 20)";
-    cluster.nodes[0].postgres.sql(spoil).await.unwrap();
-    let verdict = oracle::judge(&cluster, 0, &writes).await;
+    oracle::verify(&cluster, 0, &writes).await.assert_nothing_lost();
+    let corrupt = "DELETE FROM judge WHERE seq = 10; INSERT INTO judge VALUES (0, 20)";
+    cluster.nodes[0].postgres.sql(corrupt).await.unwrap();
+    let verdict = oracle::verify(&cluster, 0, &writes).await;
     assert_eq!((verdict.lost.len(), verdict.holes.len()), (1, 1));
     assert_eq!(verdict.repeated, vec![(0, 20)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn injected_faults_affect_their_targets() {
-    let mut cluster = orphans().await;
+    let mut cluster = unmanaged_pair().await;
     let receiver = cluster.nodes[1].postgres.freeze_receiver();
     cluster.nodes[0]
         .postgres
@@ -109,6 +109,6 @@ async fn injected_faults_affect_their_targets() {
         arrived, "0",
         "rows written while the receiver was frozen have arrived"
     );
-    cluster.nodes[1].kill_whole();
+    cluster.nodes[1].kill_all();
     assert!(processes::of(&cluster.nodes[1].dir).is_empty());
 }

@@ -9,8 +9,8 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-mod calm;
 mod chaos;
+mod cpu_saturation;
 mod demo;
 mod differential;
 mod documentation;

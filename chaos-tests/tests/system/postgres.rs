@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::sync::watch;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// One data directory and the server that may run on it.
 struct Node {
@@ -151,7 +151,7 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        match tokio::time::timeout(PATIENCE, wait).await {
+        match tokio::time::timeout(WAIT_LIMIT, wait).await {
             Ok(probe) => probe,
             Err(_) => {
                 let log = std::fs::read_to_string(format!("{}.log", self.data_dir.display()));
@@ -238,7 +238,7 @@ impl Drop for Node {
     }
 }
 
-fn room() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     dir
@@ -313,7 +313,7 @@ async fn standby(dir: &Path, name: &str, of: &Node) -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn quoted_values_reach_the_server() {
-    let dir = room();
+    let dir = temp_dir();
     let mut node = primary(dir.path()).await;
     assert_eq!(node.sql("SHOW cluster_name").await, "it's a \\ test");
     assert_eq!(
@@ -347,7 +347,7 @@ async fn quoted_values_reach_the_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_lifecycle() {
-    let dir = room();
+    let dir = temp_dir();
     let mut a = primary(dir.path()).await;
     let mut b = standby(dir.path(), "b.2", &a).await;
     let walsender = a
@@ -378,9 +378,11 @@ async fn full_lifecycle() {
             let _ = connection.await;
         }
     });
-    let begun = a.probed().await.location.unwrap();
-    a.until("load", |probe| probe.location > Some(Lsn(begun.0 + (20 << 20))))
-        .await;
+    let started_at = a.probed().await.location.unwrap();
+    a.until("load", |probe| {
+        probe.location > Some(Lsn(started_at.0 + (20 << 20)))
+    })
+    .await;
     // What the standby will never see: a fast one would have everything otherwise, and nothing would be left to rewind.
     let sender = a.sql("SELECT pid FROM pg_stat_replication").await;
     kill(Pid::from_raw(sender.parse().unwrap()), Signal::SIGSTOP).unwrap();
@@ -432,8 +434,8 @@ async fn full_lifecycle() {
         .reserve_timelines(Timeline(1), Timeline(3))
         .unwrap();
     b.session.promote().await.unwrap();
-    let risen = b.until("promotion", |probe| !probe.in_recovery).await;
-    assert_eq!(risen.timeline, Some(Timeline(3)));
+    let promoted = b.until("promotion", |probe| !probe.in_recovery).await;
+    assert_eq!(promoted.timeline, Some(Timeline(3)));
     let fork = b.postgres.wal().fork_of(Timeline(3)).unwrap();
     assert_eq!(fork.parent, Timeline(1));
     assert!(fork.switch <= end_b.lsn);

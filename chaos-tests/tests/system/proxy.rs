@@ -1,9 +1,9 @@
 //! The built-in proxy alone, in front of a server that does nothing: what crowds cost it.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
-use matriarch_chaos::sink::{self, Sink};
-use matriarch_chaos::{crowd, processes};
+use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
+use matriarch_chaos::stub_server::{self, StubServer};
+use matriarch_chaos::{connections, processes};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -12,31 +12,31 @@ const PORT: u16 = 5_000;
 const MOST_KIB: u64 = 15 << 10;
 /// Memory that an allocator keeps of a crowd that has gone.
 const KEPT_KIB: u64 = 3 << 10;
-const GONE_S: u64 = 20;
+const CLEANUP_S: u64 = 20;
 /// Counters are told every half a second.
-const TOLD: Duration = Duration::from_secs(30);
+const STATUS_DELAY: Duration = Duration::from_secs(30);
 
 struct Site {
-    proxy: LoneProxy,
+    proxy: StandaloneProxy,
     at: Ipv4Addr,
-    _sink: Sink,
+    _sink: StubServer,
     _dir: tempfile::TempDir,
     _addresses: Addresses,
 }
 
 impl Site {
     async fn open(handshake_ms: u64) -> Self {
-        crowd::raise_limit();
+        connections::raise_fd_limit();
         let addresses = Addresses::take(1);
         let at = addresses.ip(0);
         let dir = tempfile::tempdir().unwrap();
-        let orders = ProxySetup {
+        let setup = ProxySetup {
             handshake_ms,
             ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
         };
         Self {
-            _sink: Sink::open(at, POSTGRES_PORT).await,
-            proxy: LoneProxy::start(dir.path(), &orders),
+            _sink: StubServer::open(at, POSTGRES_PORT).await,
+            proxy: StandaloneProxy::start(dir.path(), &setup),
             at,
             _dir: dir,
             _addresses: addresses,
@@ -53,7 +53,7 @@ impl Site {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let counted = tokio::time::timeout(TOLD, counted).await;
+        let counted = tokio::time::timeout(STATUS_DELAY, counted).await;
         assert!(counted.is_ok(), "{name}: {} of {least}", self.proxy.counter(name));
     }
 }
@@ -62,21 +62,23 @@ impl Site {
 async fn a_thousand_idle_clients_use_less_than_fifteen_mebibytes() {
     let site = Site::open(60_000).await;
     let before = site.resident_kib();
-    let there = crowd::open(site.at, PORT, crowd::room(1_000)).await.unwrap();
+    let streams = connections::open_idle(site.at, PORT, connections::max_clients(1_000))
+        .await
+        .unwrap();
     let taken = site.resident_kib() - before;
-    let allowed = MOST_KIB * u64::try_from(there.len()).unwrap() / 1_000;
-    assert!(taken < allowed, "{taken} KiB for {} clients", there.len());
+    let allowed = MOST_KIB * u64::try_from(streams.len()).unwrap() / 1_000;
+    assert!(taken < allowed, "{taken} KiB for {} clients", streams.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closed_sessions_leak_no_memory_or_file_descriptors() {
     let site = Site::open(60_000).await;
     let descriptors = site.proxy.descriptors();
-    crowd::come_and_go(site.at, PORT, 1_000).await.unwrap();
-    site.proxy.await_descriptors(descriptors, GONE_S).await;
+    connections::churn(site.at, PORT, 1_000).await.unwrap();
+    site.proxy.await_descriptors(descriptors, CLEANUP_S).await;
     let early = site.resident_kib();
-    crowd::come_and_go(site.at, PORT, 5_000).await.unwrap();
-    site.proxy.await_descriptors(descriptors, GONE_S).await;
+    connections::churn(site.at, PORT, 5_000).await.unwrap();
+    site.proxy.await_descriptors(descriptors, CLEANUP_S).await;
     let late = site.resident_kib();
     assert!(
         late < early + KEPT_KIB,
@@ -88,13 +90,15 @@ async fn closed_sessions_leak_no_memory_or_file_descriptors() {
 async fn invalid_connections_are_counted_and_closed_without_delaying_clients() {
     let site = Site::open(2_000).await;
     let descriptors = site.proxy.descriptors();
-    let mut client = sink::log_in(site.at, PORT).await.unwrap();
-    let there = crowd::strangers(site.at, PORT, crowd::room(2_000)).await.unwrap();
-    crowd::answers_in_us(&mut client).await.unwrap();
-    drop(sink::log_in(site.at, PORT).await.unwrap());
-    let count = u64::try_from(there.len()).unwrap();
+    let mut client = stub_server::log_in(site.at, PORT).await.unwrap();
+    let streams = connections::open_invalid(site.at, PORT, connections::max_clients(2_000))
+        .await
+        .unwrap();
+    connections::median_latency_us(&mut client).await.unwrap();
+    drop(stub_server::log_in(site.at, PORT).await.unwrap());
+    let count = u64::try_from(streams.len()).unwrap();
     // Those that began to shake hands are shown out when their time is over, though they stay at the door.
     site.counted("garbage", count).await;
-    site.proxy.await_descriptors(descriptors + 2, GONE_S).await;
-    crowd::answers_in_us(&mut client).await.unwrap();
+    site.proxy.await_descriptors(descriptors + 2, CLEANUP_S).await;
+    connections::median_latency_us(&mut client).await.unwrap();
 }

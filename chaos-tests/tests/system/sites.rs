@@ -6,7 +6,7 @@ use matriarch_chaos::chaos::inject_site::{WRITE, isolate, next_commit};
 use matriarch_chaos::chaos::network::{Direction, PacketLoss, Port};
 use matriarch_chaos::chaos::testbed::{Testbed, Tool, in_testbed, seconds};
 use matriarch_chaos::writer::{self, Writer};
-use matriarch_chaos::{FORM_S, Options, TestCluster, oracle};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, oracle};
 use matriarch_core::cluster::Code;
 use matriarch_core::health::Health;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn at_sites(sites: &'static [&'static str], round_trip_ms: u64, work: impl Async
                     true => text.to_owned(),
                     false => text.replace("proxy: {}\n", ""),
                 });
-            testbed.grow().await.unwrap();
+            testbed.start().await.unwrap();
             work(testbed).await;
         },
     );
@@ -44,12 +44,12 @@ async fn await_status(
     what: &str,
     holds: impl Fn(&Health) -> bool,
 ) -> Health {
-    let look = async || {
+    let probe = async || {
         serde_json::from_value(cluster.nodes[node].rest.get_json("/status").await?)
             .ok()
             .filter(&holds)
     };
-    cluster.find(what, FORM_S, look).await
+    cluster.find(what, STARTUP_S, probe).await
 }
 
 fn has(health: &Health, code: Code) -> bool {
@@ -57,10 +57,10 @@ fn has(health: &Health, code: Code) -> bool {
 }
 
 /// Waits until the loss of any site would be survived, and the Raft leader is not at the primary's. Returns the primary.
-async fn await_sound(cluster: &TestCluster) -> usize {
+async fn await_redundancy(cluster: &TestCluster) -> usize {
     let sites = cluster.options.sites;
-    cluster.await_whole(FORM_S).await;
-    let is_sound = |health: &Health| {
+    cluster.await_converged(STARTUP_S).await;
+    let is_redundant = |health: &Health| {
         health
             .sites
             .iter()
@@ -73,13 +73,15 @@ async fn await_sound(cluster: &TestCluster) -> usize {
                 == 1
             && !has(health, Code::SynchronousStandbyMissing)
     };
-    await_status(cluster, 0, "every site may be lost", is_sound).await;
-    let look = async || {
+    await_status(cluster, 0, "every site may be lost", is_redundant).await;
+    let probe = async || {
         let (primary, leader) = (cluster.primary().await?, cluster.raft_leader().await?);
         (sites[leader] != sites[primary] && cluster.options.witness.is_none_or(|witness| witness == leader))
             .then_some(primary)
     };
-    cluster.find("the Raft leader is well placed", FORM_S, look).await
+    cluster
+        .find("the Raft leader is well placed", STARTUP_S, probe)
+        .await
 }
 
 fn cut_off(testbed: &mut Testbed, nodes: &[usize]) -> InjectedFault {
@@ -99,7 +101,7 @@ fn site_of(testbed: &Testbed, node: usize) -> Vec<usize> {
 }
 
 async fn configure(cluster: &TestCluster, change: &str) -> (u16, String) {
-    cluster.nodes[4].rest.order("PATCH", "/config", change).await
+    cluster.nodes[4].rest.request("PATCH", "/config", change).await
 }
 
 /// Opening a connection then takes just less than the deadline of the first request.
@@ -111,13 +113,13 @@ fn a_cluster_forms_at_110_ms() {
 #[test]
 fn the_defaults_work_at_150_ms_with_packet_loss() {
     at_sites(THREE, 150, async |testbed| {
-        let primary = await_sound(&testbed.cluster).await;
+        let primary = await_redundancy(&testbed.cluster).await;
         writer::prepare(&testbed.cluster).await;
         let links = (0..3).flat_map(|node| Direction::both(Port::Node(node), Port::Node((node + 1) % 3)));
         let lossy: Vec<_> = links
-            .map(|way| Direction {
+            .map(|direction| Direction {
                 loss: PacketLoss::Percent(3),
-                ..way
+                ..direction
             })
             .collect();
         testbed.network.cut("lossy", &lossy).unwrap();
@@ -125,7 +127,7 @@ fn the_defaults_work_at_150_ms_with_packet_loss() {
             Writer::start(&testbed.cluster),
             testbed.cluster.nodes[primary].rest.explain("/epoch").await,
         );
-        writer.await_flow(&testbed.cluster, 150, 2 * FORM_S).await;
+        writer.await_writes(&testbed.cluster, 150, 2 * STARTUP_S).await;
         assert_eq!(testbed.cluster.nodes[primary].rest.explain("/epoch").await, epoch);
         let health = await_status(&testbed.cluster, primary, "it is healthy", |health| {
             health.conditions.is_empty()
@@ -140,32 +142,35 @@ fn the_defaults_work_at_150_ms_with_packet_loss() {
         );
         let next = testbed
             .cluster
-            .await_primary(FORM_S, |node| node != primary)
+            .await_primary(STARTUP_S, |node| node != primary)
             .await;
-        oracle::judge(&testbed.cluster, next, &writer.stop().await)
+        oracle::verify(&testbed.cluster, next, &writer.stop().await)
             .await
-            .demand_nothing_lost();
+            .assert_nothing_lost();
     });
 }
 
 #[test]
 fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
     at_sites(TWO_AND_WITNESS, 30, async |testbed| {
-        let first = await_sound(&testbed.cluster).await;
+        let first = await_redundancy(&testbed.cluster).await;
         let (neighbor, remote) = (first ^ 1, first ^ 2);
         writer::prepare(&testbed.cluster).await;
         readers_stay_at_their_site(&testbed.cluster, first, neighbor).await;
 
         let cut = cut_off(testbed, &[first]);
         assert_eq!(
-            testbed.cluster.await_primary(FORM_S, |node| node != first).await,
+            testbed
+                .cluster
+                .await_primary(STARTUP_S, |node| node != first)
+                .await,
             neighbor
         );
         cut.heal(testbed).await;
-        await_sound(&testbed.cluster).await;
+        await_redundancy(&testbed.cluster).await;
 
         let writer = Writer::start(&testbed.cluster);
-        writer.await_flow(&testbed.cluster, 20, FORM_S).await;
+        writer.await_writes(&testbed.cluster, 20, STARTUP_S).await;
         assert_eq!(
             configure(&testbed.cluster, r#"{"preferred_site": "w"}"#).await.0,
             422
@@ -193,12 +198,12 @@ fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
         lost.heal(testbed).await;
         testbed
             .cluster
-            .await_primary(FORM_S, |node| [first, neighbor].contains(&node))
+            .await_primary(STARTUP_S, |node| [first, neighbor].contains(&node))
             .await;
-        let primary = await_sound(&testbed.cluster).await;
-        oracle::judge(&testbed.cluster, primary, &writer.stop().await)
+        let primary = await_redundancy(&testbed.cluster).await;
+        oracle::verify(&testbed.cluster, primary, &writer.stop().await)
             .await
-            .demand_nothing_lost();
+            .assert_nothing_lost();
 
         strict_mode_waits_for_the_other_site(testbed, remote).await;
         let (cluster, body) = (&testbed.cluster, |node: usize| {
@@ -207,7 +212,7 @@ fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
         assert_eq!(
             cluster.nodes[4]
                 .rest
-                .order("DELETE", "/members", &body(remote))
+                .request("DELETE", "/members", &body(remote))
                 .await
                 .0,
             200
@@ -219,7 +224,7 @@ fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
         assert!(
             cluster.nodes[4]
                 .rest
-                .order("DELETE", "/members", &body(remote ^ 1))
+                .request("DELETE", "/members", &body(remote ^ 1))
                 .await
                 .1
                 .contains("synchronous_cross_site")
@@ -234,7 +239,7 @@ async fn readers_stay_at_their_site(cluster: &TestCluster, proxy: usize, replica
         .sql("CREATE ROLE reader LOGIN PASSWORD 'reader'")
         .await
         .unwrap();
-    cluster.await_streaming(replica, FORM_S).await;
+    cluster.await_streaming(replica, STARTUP_S).await;
     for _ in 0..4 {
         let address = format!(
             "host={} port=5001 user=reader password=reader dbname=postgres",
@@ -282,7 +287,7 @@ async fn strict_mode_waits_for_the_other_site(testbed: &mut Testbed, remote: usi
     );
     cut.heal(testbed).await;
     commit.await.unwrap();
-    testbed.cluster.await_whole(FORM_S).await;
+    testbed.cluster.await_converged(STARTUP_S).await;
 }
 
 /// The floor of a commit's latency is the round trip.
@@ -298,7 +303,7 @@ fn commit_latency_and_failover_time() {
         (THREE, 150),
     ] {
         at_sites(sites, ms, async |testbed| {
-            let config = testbed.cluster.nodes[await_sound(&testbed.cluster).await]
+            let config = testbed.cluster.nodes[await_redundancy(&testbed.cluster).await]
                 .postgres
                 .client_config();
             let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
@@ -313,7 +318,7 @@ fn commit_latency_and_failover_time() {
                 seconds(boot_ns() - began) * 50.0
             );
             for case in 0..3 {
-                let primary = await_sound(&testbed.cluster).await;
+                let primary = await_redundancy(&testbed.cluster).await;
                 let other = sites.iter().position(|site| *site != sites[primary]).unwrap();
                 let lost = &[vec![primary], site_of(testbed, primary), site_of(testbed, other)][case];
                 let cut = cut_off(testbed, lost);

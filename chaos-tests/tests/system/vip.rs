@@ -26,8 +26,8 @@ const ATTEMPTS: usize = 3;
 fn options(address: &str) -> Options {
     Options {
         sections: format!("vip:\n  address: {address}\n  interface: eth0\n"),
-        everywhere: true,
-        ..Options::calm()
+        listen_on_all: true,
+        ..Options::long_lease()
     }
 }
 
@@ -126,7 +126,7 @@ fn the_virtual_ip_follows_the_primary() {
         "the address is where the primary is",
         None,
         async |testbed| {
-            testbed.grow().await.unwrap();
+            testbed.start().await.unwrap();
             let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
             await_at(testbed, first).await;
             // The daemon hangs: the guard ends PostgreSQL, and its messenger takes the address away.
@@ -137,7 +137,7 @@ fn the_virtual_ip_follows_the_primary() {
                 .await;
             await_at(testbed, second).await;
             testbed.cluster.nodes[first].thaw_daemon();
-            testbed.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.await_converged(RETURN_S).await;
             await_at(testbed, second).await;
             // The daemon is killed and comes back within its lease: the address and its sessions stay.
             let client = session(testbed, POSTGRES_PORT).await.unwrap();
@@ -146,7 +146,7 @@ fn the_virtual_ip_follows_the_primary() {
             testbed.cluster.nodes[second].kill_daemon();
             assert!(has(testbed, second, ADDRESS));
             testbed.cluster.nodes[second].start();
-            testbed.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.await_converged(RETURN_S).await;
             let third = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
             await_at(testbed, third).await;
             if testbed.cluster.nodes[third].postgres.sql(started).await == before {
@@ -156,7 +156,7 @@ fn the_virtual_ip_follows_the_primary() {
                     .expect("the session has survived");
             }
             // Every process of the node is killed, so only the kernel can remove the address.
-            testbed.cluster.nodes[third].kill_whole();
+            testbed.cluster.nodes[third].kill_all();
             testbed
                 .cluster
                 .await_primary(FAILOVER_S, |node| node != third)
@@ -182,10 +182,10 @@ fn the_virtual_ip_follows_the_primary() {
                 .await;
             // In a pause, the address stays without a daemon.
             testbed.cluster.nodes[third].start();
-            assert_eq!(testbed.cluster.await_whole(RETURN_S).await, last);
+            assert_eq!(testbed.cluster.await_converged(RETURN_S).await, last);
             testbed.cluster.nodes[last]
                 .rest
-                .order("PATCH", "/config", r#"{"pause": true}"#)
+                .request("PATCH", "/config", r#"{"pause": true}"#)
                 .await;
             let is_permanent = async || {
                 let listed = testbed
@@ -217,33 +217,33 @@ async fn restart_the_network(testbed: &Testbed, node: usize) {
 }
 
 /// The one node that has the address; two never have.
-fn bearer(testbed: &Testbed) -> Option<usize> {
+fn current_holder(testbed: &Testbed) -> Option<usize> {
     let all = || {
         (0..3)
             .filter(|node| has(testbed, *node, ADDRESS))
             .collect::<Vec<usize>>()
     };
-    let mut there = all();
-    if there.len() > 1 {
+    let mut held_by = all();
+    if held_by.len() > 1 {
         // It may have moved between two looks.
-        there = all();
+        held_by = all();
     }
-    assert!(there.len() < 2, "the address is at nodes {there:?}");
-    there.pop()
+    assert!(held_by.len() < 2, "the address is at nodes {held_by:?}");
+    held_by.pop()
 }
 
 /// Waits until one of these nodes has the address and a client is led to the primary there.
-async fn await_borne(testbed: &Testbed, fits: impl Fn(usize) -> bool) -> usize {
+async fn await_holder(testbed: &Testbed, accept: impl Fn(usize) -> bool) -> usize {
     let what = "the address is at one node, whose proxy leads to the primary";
-    let borne = async || {
-        let there = bearer(testbed).filter(|node| fits(*node))?;
-        found(testbed, PROXY_PORT).await.map(|_| there)
+    let held = async || {
+        let held_by = current_holder(testbed).filter(|node| accept(*node))?;
+        found(testbed, PROXY_PORT).await.map(|_| held_by)
     };
-    let node = testbed.cluster.find(what, FAILOVER_S, borne).await;
+    let node = testbed.cluster.find(what, FAILOVER_S, held).await;
     let hardware = hardware(testbed, node);
     let what = "the neighbours know where the address is";
-    let told = async || neighbour(ADDRESS) == hardware;
-    testbed.cluster.until(what, FAILOVER_S, told).await;
+    let is_announced = async || neighbour(ADDRESS) == hardware;
+    testbed.cluster.until(what, FAILOVER_S, is_announced).await;
     node
 }
 
@@ -254,12 +254,12 @@ fn the_virtual_ip_leaves_a_proxy_without_a_carrier_and_the_primary_stays() {
         + "  role: proxy\nproxy:\n  allow_superusers: true\n";
     in_testbed(options, "a lost carrier", None, async |testbed| {
         (0..3).for_each(|node| testbed.network.add_client_link(node).unwrap());
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         let served = async || found(testbed, PROXY_PORT).await;
         let primary = testbed.cluster.find("a session", FAILOVER_S, served).await;
         let holder = testbed
             .cluster
-            .find("a holder", FAILOVER_S, async || bearer(testbed))
+            .find("a holder", FAILOVER_S, async || current_holder(testbed))
             .await;
         testbed.network.set_client_link(holder, false).unwrap();
         assert_eq!(
@@ -284,17 +284,17 @@ fn the_virtual_ip_follows_a_running_proxy() {
         "the address is where a proxy lives",
         None,
         async |testbed| {
-            testbed.grow().await.unwrap();
+            testbed.start().await.unwrap();
             let mut comes_back = 0;
             let second = loop {
-                let first = await_borne(testbed, |_| true).await;
+                let first = await_holder(testbed, |_| true).await;
                 // The proxy hangs, and nobody else: its daemon gives the address up.
                 let hung = testbed.cluster.nodes[first].proxy_pid().expect("its proxy runs");
                 processes::freeze(hung);
-                await_borne(testbed, |node| node != first).await;
+                await_holder(testbed, |node| node != first).await;
                 processes::thaw(hung);
-                testbed.cluster.await_whole(RETURN_S).await;
-                let now = await_borne(testbed, |_| true).await;
+                testbed.cluster.await_converged(RETURN_S).await;
+                let now = await_holder(testbed, |_| true).await;
                 if now != first {
                     break now;
                 }
@@ -303,16 +303,16 @@ fn the_virtual_ip_follows_a_running_proxy() {
                 retried!("the virtual IP returned to the node whose proxy was frozen");
             };
             // Everything of the node is killed and nobody is left to remove the address: the kernel does.
-            testbed.cluster.nodes[second].kill_whole();
-            let third = await_borne(testbed, |node| node != second).await;
+            testbed.cluster.nodes[second].kill_all();
+            let third = await_holder(testbed, |node| node != second).await;
             testbed.cluster.nodes[second].start();
-            testbed.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.await_converged(RETURN_S).await;
             // The daemon hangs: its proxy lives on, and its address ends with what the kernel was told.
             testbed.cluster.nodes[third].freeze_daemon();
-            await_borne(testbed, |node| node != third).await;
+            await_holder(testbed, |node| node != third).await;
             testbed.cluster.nodes[third].thaw_daemon();
-            testbed.cluster.await_whole(RETURN_S).await;
-            await_borne(testbed, |_| true).await;
+            testbed.cluster.await_converged(RETURN_S).await;
+            await_holder(testbed, |_| true).await;
         },
     );
 }
@@ -364,7 +364,7 @@ fn no_client_hangs_when_the_virtual_ip_leaves_the_primary() {
         .sections
         .push_str("proxy:\n  allow_superusers: true\n  handshake_timeout: 3s\n");
     in_testbed(options, "no client of the primary hangs", None, async |testbed| {
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
         let second = testbed.cluster.others(first)[0];
         let ports = [POSTGRES_PORT, PROXY_PORT];
@@ -384,16 +384,16 @@ fn no_client_hangs_when_the_virtual_ip_leaves_the_primary() {
         await_at(testbed, second).await;
         stop.store(true, Ordering::SeqCst);
         assert_none_hangs(clients, "a switchover").await;
-        testbed.cluster.await_whole(RETURN_S).await;
+        testbed.cluster.await_converged(RETURN_S).await;
 
         let clients = waiting_clients(testbed, &ports).await;
         let (status, text) = testbed.cluster.nodes[second]
             .rest
-            .order("POST", "/restart", "{}")
+            .request("POST", "/restart", "{}")
             .await;
         assert_eq!(status, 200, "{text}");
         assert_none_hangs(clients, "a restart").await;
-        let second = testbed.cluster.await_whole(RETURN_S).await;
+        let second = testbed.cluster.await_converged(RETURN_S).await;
 
         let clients = waiting_clients(testbed, &ports).await;
         testbed.cluster.nodes[second].terminate();
@@ -413,26 +413,26 @@ fn no_client_hangs_when_the_virtual_ip_leaves_a_proxy() {
         .sections
         .push_str("  role: proxy\nproxy:\n  allow_superusers: true\n");
     in_testbed(options, "no client of the proxy hangs", None, async |testbed| {
-        testbed.grow().await.unwrap();
-        let holder = await_borne(testbed, |_| true).await;
+        testbed.start().await.unwrap();
+        let holder = await_holder(testbed, |_| true).await;
         // On the primary's node the queries would end with PostgreSQL, before the address is removed.
         if testbed.cluster.await_primary(FAILOVER_S, |_| true).await == holder {
             testbed
                 .cluster
                 .switch_over(holder, testbed.cluster.others(holder)[0])
                 .await;
-            testbed.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.await_converged(RETURN_S).await;
         }
         let clients = waiting_clients(testbed, &[PROXY_PORT]).await;
         testbed.cluster.nodes[holder].terminate();
         assert_none_hangs(clients, "a stop of the daemon").await;
-        await_borne(testbed, |node| node != holder).await;
+        await_holder(testbed, |node| node != holder).await;
     });
 }
 
 /// A client that knows where the address is says nothing any more, and is told that it is elsewhere.
-async fn moves_by_word_alone(testbed: &mut Testbed, address: &str) {
-    testbed.grow().await.unwrap();
+async fn assert_move_is_announced(testbed: &mut Testbed, address: &str) {
+    testbed.start().await.unwrap();
     let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
     let knows = async |testbed: &Testbed, node: usize, asks: bool| {
         let hardware = hardware(testbed, node);
@@ -448,7 +448,7 @@ async fn moves_by_word_alone(testbed: &mut Testbed, address: &str) {
         testbed.cluster.until(what, FAILOVER_S, known).await;
     };
     knows(testbed, first, true).await;
-    testbed.cluster.nodes[first].kill_whole();
+    testbed.cluster.nodes[first].kill_all();
     // Until its lifetime ends, the former holder would answer for the address.
     testbed
         .network
@@ -478,7 +478,7 @@ fn an_ipv6_address_is_advertised() {
                 &format!("addr add {}/64 dev eth0 nodad", own(node)),
             );
         }
-        moves_by_word_alone(testbed, ADDRESS_V6).await;
+        assert_move_is_announced(testbed, ADDRESS_V6).await;
         let primary = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
         assert_eq!(source_for(testbed, primary, "fd77::201"), own(primary));
     });
@@ -500,7 +500,7 @@ fn cap_net_admin_is_sufficient_for_the_virtual_ip() {
         ..options(&format!("{ADDRESS}/24"))
     };
     in_testbed(options, "CAP_NET_ADMIN is enough", None, async |testbed| {
-        moves_by_word_alone(testbed, ADDRESS).await;
+        assert_move_is_announced(testbed, ADDRESS).await;
         let pid = testbed
             .cluster
             .nodes

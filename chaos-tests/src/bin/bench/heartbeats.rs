@@ -11,8 +11,8 @@ use std::time::Duration;
 /// As long as the default of `raft.heartbeat_interval`.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 /// Bytes of one of Matriarch's heartbeats, and of its answer.
-const QUESTION: [u8; 49] = [0; 49];
-const ANSWER: [u8; 14] = [0; 14];
+const REQUEST: [u8; 49] = [0; 49];
+const RESPONSE: [u8; 14] = [0; 14];
 
 /// Heartbeats that are sent and answered until they are ended.
 pub(crate) struct Heartbeats {
@@ -71,7 +71,7 @@ fn lead(peers: &[TcpStream], over: &AtomicBool) -> io::Result<u64> {
         for mut peer in peers {
             match peer.read(&mut [0; 64]) {
                 Err(e) if e.kind() != ErrorKind::WouldBlock => return Err(e),
-                _ => peer.write_all(&QUESTION)?,
+                _ => peer.write_all(&REQUEST)?,
             }
         }
         thread::sleep(HEARTBEAT);
@@ -82,9 +82,9 @@ fn lead(peers: &[TcpStream], over: &AtomicBool) -> io::Result<u64> {
 /// Until the other side closes.
 fn follow(mut peer: &TcpStream) -> io::Result<u64> {
     peer.set_nodelay(true)?;
-    let mut question = QUESTION;
+    let mut question = REQUEST;
     while peer.read_exact(&mut question).is_ok() {
-        peer.write_all(&ANSWER)?;
+        peer.write_all(&RESPONSE)?;
     }
     used()
 }

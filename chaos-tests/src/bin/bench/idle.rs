@@ -9,7 +9,7 @@ const SETTLE: Duration = Duration::from_secs(5);
 
 /// Memory and processor time for each process of each node, and how far the Raft log has grown.
 pub(crate) async fn measure(ttl: f64, seconds: u64) -> String {
-    let cluster = TestCluster::grown(
+    let cluster = TestCluster::start(
         3,
         Options {
             ttl,

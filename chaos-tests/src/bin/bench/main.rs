@@ -9,8 +9,8 @@
     reason = "a measurement that cannot be made ends with its message"
 )]
 
-mod calm;
 mod chart;
+mod cpu_saturation;
 mod heartbeats;
 mod idle;
 mod pauses;
@@ -126,7 +126,7 @@ async fn measure(arguments: Arguments) {
         let mode = if arguments.mode == "off" { "off" } else { "quorum" };
         println!(
             "{}",
-            calm::measure(mode, arguments.ttl, arguments.load_seconds, &arguments.only).await
+            cpu_saturation::measure(mode, arguments.ttl, arguments.load_seconds, &arguments.only).await
         );
         return;
     }

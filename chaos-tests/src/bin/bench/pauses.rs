@@ -244,8 +244,8 @@ async fn load(
 
 /// In the synchronous modes, a lost commit ends the benchmark.
 async fn trial(cluster: &mut TestCluster, event: Event, is_loaded: bool) -> f64 {
-    cluster.await_whole(HEAL_S).await;
-    let (from, _) = cluster.await_leader_elsewhere(HEAL_S).await;
+    cluster.await_converged(HEAL_S).await;
+    let (from, _) = cluster.await_separate_raft_leader(HEAL_S).await;
     let (old, others) = (&cluster.nodes[from], cluster.others(from));
     old.postgres
         .sql("DELETE FROM probe")
@@ -257,7 +257,7 @@ async fn trial(cluster: &mut TestCluster, event: Event, is_loaded: bool) -> f64 
         match event {
             Event::Switchover => cluster.switch_over(from, others[0]).await,
             Event::PostmasterKilled => cluster.nodes[from].postgres.kill_postmaster(),
-            Event::NodeKilled => cluster.nodes[from].kill_whole(),
+            Event::NodeKilled => cluster.nodes[from].kill_all(),
             Event::DaemonStopped => {
                 cluster.nodes[from].freeze_daemon();
                 // Its PostgreSQL accepts writes until it is fenced.
@@ -277,7 +277,7 @@ async fn trial(cluster: &mut TestCluster, event: Event, is_loaded: bool) -> f64 
         Event::Switchover | Event::PostmasterKilled => {}
     }
     if cluster.options.synchronous_mode.is_some() {
-        let primary = &cluster.nodes[cluster.await_whole(HEAL_S).await].postgres;
+        let primary = &cluster.nodes[cluster.await_converged(HEAL_S).await].postgres;
         let are_kept = primary
             .sql(&format!("SELECT count(*) >= {commits} FROM probe"))
             .await;
@@ -353,7 +353,7 @@ async fn measure_events(arguments: &Arguments, events: &[(&str, Event)], is_load
     let buffers = if is_loaded { "4GB" } else { "128MB" };
     cluster.edit_files(|text| text.replace("shared_buffers: 16MB", &format!("shared_buffers: {buffers}")));
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(HEAL_S).await;
+    let primary = cluster.await_converged(HEAL_S).await;
     cluster.nodes[primary]
         .postgres
         .sql("CREATE TABLE probe ()")
@@ -374,9 +374,9 @@ async fn measure_events(arguments: &Arguments, events: &[(&str, Event)], is_load
     if arguments.mode == "off" {
         return all;
     }
-    let mut primary = cluster.await_whole(HEAL_S).await;
+    let mut primary = cluster.await_converged(HEAL_S).await;
     for node in cluster.others(primary).into_iter().chain([primary]) {
-        cluster.nodes[node].kill_whole();
+        cluster.nodes[node].kill_all();
         remove_lock(&cluster.nodes[node]);
     }
     std::fs::write(
@@ -410,7 +410,7 @@ async fn measure_events(arguments: &Arguments, events: &[(&str, Event)], is_load
 
 /// How many of 190 idle TLS sessions a switchover ends while the CPUs are saturated.
 async fn ended_sessions(cluster: &TestCluster) -> usize {
-    let from = cluster.await_whole(HEAL_S).await;
+    let from = cluster.await_converged(HEAL_S).await;
     let others = cluster.others(from);
     let sessions = idle_sessions(cluster, &cluster.nodes[from], (RW, "require"), 190, 20).await;
     let script = cluster.dir().join("busy.sql");
@@ -436,11 +436,11 @@ async fn ended_sessions(cluster: &TestCluster) -> usize {
 fn cut_off(trials: usize, mode: &str, is_lost: bool) -> Vec<f64> {
     let mut pauses = Vec::new();
     in_testbed(options(mode), "the partition", Some(Tool::Nft), async |testbed| {
-        testbed.grow().await.expect("a cluster");
+        testbed.start().await.expect("a cluster");
         let (cluster, network) = (&testbed.cluster, &testbed.network);
         for _ in 0..trials {
-            cluster.await_whole(HEAL_S).await;
-            let (from, _) = cluster.await_leader_elsewhere(HEAL_S).await;
+            cluster.await_converged(HEAL_S).await;
+            let (from, _) = cluster.await_separate_raft_leader(HEAL_S).await;
             let others = cluster.others(from);
             let nodes = [from, others[0], others[1]].map(|node| &cluster.nodes[node]);
             nodes[0]
@@ -448,7 +448,7 @@ fn cut_off(trials: usize, mode: &str, is_lost: bool) -> Vec<f64> {
                 .sql("CREATE TABLE IF NOT EXISTS probe ()")
                 .await
                 .expect("a table");
-            let ways: Vec<_> = others
+            let directions: Vec<_> = others
                 .iter()
                 .map(|other| Port::Node(*other))
                 .chain(is_lost.then_some(Port::Clients))
@@ -456,7 +456,7 @@ fn cut_off(trials: usize, mode: &str, is_lost: bool) -> Vec<f64> {
                 .collect();
             pauses.push(
                 pause(&nodes.map(|node| node.ip)[usize::from(is_lost)..], RW, async {
-                    network.cut("peers", &ways).expect("the cut")
+                    network.cut("peers", &directions).expect("the cut")
                 })
                 .await
                 .0,
@@ -513,7 +513,7 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
                 ..options(mode)
             },
         );
-        certificate::give_to(&cluster);
+        certificate::install(&cluster);
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster
             .until("the proxies' certificates", HEAL_S, async || {

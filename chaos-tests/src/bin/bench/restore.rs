@@ -14,7 +14,7 @@ const HEAL_S: u64 = 600;
 /// Runs a command until it is admitted and has succeeded, and returns how long its last run took, seconds.
 async fn command(cluster: &TestCluster, words: &[&str]) -> f64 {
     let run = async || {
-        let begun = boot_ns();
+        let started = boot_ns();
         let output = tokio::process::Command::new(matriarch_binary())
             .arg("-c")
             .arg(cluster.nodes[0].file())
@@ -25,14 +25,14 @@ async fn command(cluster: &TestCluster, words: &[&str]) -> f64 {
             .expect("the command runs")
             .status
             .success()
-            .then(|| seconds(boot_ns() - begun))
+            .then(|| seconds(boot_ns() - started))
     };
     cluster.find(&words.join(" "), HEAL_S, run).await
 }
 
 async fn start(cluster: &mut TestCluster) -> usize {
     cluster.nodes.iter_mut().for_each(Node::start);
-    let primary = cluster.await_whole(HEAL_S).await;
+    let primary = cluster.await_converged(HEAL_S).await;
     writer::prepare(cluster).await;
     command(cluster, &["status"]).await;
     primary
@@ -56,9 +56,9 @@ fn memory(cluster: &TestCluster) -> f64 {
 /// The longest time without an acknowledged commit while `event` happens, seconds.
 async fn pause(cluster: &mut TestCluster, event: impl AsyncFnOnce(&mut TestCluster)) -> f64 {
     let client = Writer::start_paced(cluster, Duration::from_millis(2));
-    client.await_flow(cluster, 100, HEAL_S).await;
+    client.await_writes(cluster, 100, HEAL_S).await;
     event(cluster).await;
-    client.await_flow(cluster, 100, HEAL_S).await;
+    client.await_writes(cluster, 100, HEAL_S).await;
     let ends: Vec<u64> = client
         .stop()
         .await
@@ -83,7 +83,7 @@ pub(crate) async fn measure(trials: usize, scale: u32) -> String {
     command(&cluster, &["backup", "verify"]).await;
     let small_mib = memory(&cluster);
     fill(&cluster, primary, &scale.to_string()).await;
-    cluster.await_whole(HEAL_S).await;
+    cluster.await_converged(HEAL_S).await;
     command(&cluster, &["backup", "now", "--full"]).await;
     let size = cluster.nodes[primary]
         .postgres
@@ -105,7 +105,7 @@ pub(crate) async fn measure(trials: usize, scale: u32) -> String {
                 })
                 .await,
             );
-            cluster.await_whole(HEAL_S).await;
+            cluster.await_converged(HEAL_S).await;
         }
         command(&cluster, &["status"]).await;
     }
@@ -141,9 +141,9 @@ pub(crate) async fn measure(trials: usize, scale: u32) -> String {
 
 /// Seconds from the start of `pgbackrest restore` until the server has replayed the archive.
 fn restore_plainly(cluster: &TestCluster) -> f64 {
-    let (dir, begun) = (cluster.dir().join("plain"), boot_ns());
+    let (dir, started) = (cluster.dir().join("plain"), boot_ns());
     plain::restore(&cluster.nodes[0], &dir, &[]);
-    let took = seconds(boot_ns() - begun);
+    let took = seconds(boot_ns() - started);
     plain::stop(&dir);
     std::fs::remove_dir_all(dir).expect("it is removed");
     took
@@ -166,13 +166,13 @@ async fn failovers(trials: usize) -> Vec<(&'static str, String)> {
     start(&mut cluster).await;
     let mut pauses = [Vec::new(), Vec::new()];
     for hangs in (0..2 * trials).map(|trial| trial % 2 == 1) {
-        let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
+        let (primary, _) = cluster.await_separate_raft_leader(HEAL_S).await;
         server.hang(hangs);
         pauses[usize::from(hangs)]
-            .push(pause(&mut cluster, async |cluster| cluster.nodes[primary].kill_whole()).await);
+            .push(pause(&mut cluster, async |cluster| cluster.nodes[primary].kill_all()).await);
         server.hang(false);
         cluster.nodes[primary].start();
-        cluster.await_whole(HEAL_S).await;
+        cluster.await_converged(HEAL_S).await;
         command(&cluster, &["status"]).await;
     }
     vec![

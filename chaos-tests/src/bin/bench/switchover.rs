@@ -17,7 +17,7 @@ const RW: u16 = 15_000;
 /// How long pgbench runs at most, seconds.
 const RUN_S: u64 = 900;
 /// It connects, and runs for a while, before the order; and as long after it.
-const CALM: Duration = Duration::from_secs(4);
+const SETTLE: Duration = Duration::from_secs(4);
 /// The seconds before the order that are compared with.
 const WARM_US: u64 = 2_500_000;
 /// A cluster that does not heal within this time ends the measurement.
@@ -31,7 +31,7 @@ pub(super) struct Row {
     pub(super) pauses_s: Vec<f64>,
     pub(super) longest_s: Vec<f64>,
     pub(super) before_s: Vec<f64>,
-    pub(super) orders_s: Vec<f64>,
+    pub(super) requests_s: Vec<f64>,
     pub(super) errors: Vec<usize>,
     pub(super) moved: Vec<usize>,
     /// Transactions that pgbench has completed.
@@ -40,8 +40,8 @@ pub(super) struct Row {
 
 /// Measures each protocol of pgbench in turn; the table for the README, with the command that makes it.
 pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String {
-    let cluster = TestCluster::grown(3, options(mode)).await;
-    let primary = cluster.await_whole(HEAL_S).await;
+    let cluster = TestCluster::start(3, options(mode)).await;
+    let primary = cluster.await_converged(HEAL_S).await;
     fill(&cluster, primary, SCALE).await;
     let mut text = format!(
         "`bench --switchover --trials {trials} --clients {clients} --mode {mode}` (pgbench TPC-B, scale {SCALE}, a third of the \
@@ -58,7 +58,7 @@ pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String
                 row.pauses_s.last().unwrap(),
                 row.longest_s.last().unwrap(),
                 row.before_s.last().unwrap(),
-                row.orders_s.last().unwrap(),
+                row.requests_s.last().unwrap(),
                 row.errors.last().unwrap(),
                 row.moved.last().unwrap(),
             );
@@ -68,7 +68,7 @@ pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String
             spread(&row.pauses_s),
             spread(&row.longest_s),
             spread(&row.before_s),
-            spread(&row.orders_s),
+            spread(&row.requests_s),
             spread_counts(&row.errors),
             spread_counts(&row.moved)
         ));
@@ -141,9 +141,9 @@ impl Load {
     async fn done(self) -> Done {
         let pid = self.child.id().expect("pgbench still runs");
         let output = self.child.wait_with_output().await.expect("pgbench ends");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let sent_away: Vec<&str> = said.lines().filter(|line| line.contains("aborted")).collect();
-        for line in said.lines().take(6) {
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let aborted: Vec<&str> = stderr.lines().filter(|line| line.contains("aborted")).collect();
+        for line in stderr.lines().take(6) {
             eprintln!("  {line}");
         }
         let text = std::fs::read_to_string(format!("{}.{pid}", self.log.display())).expect("pgbench's log");
@@ -151,22 +151,25 @@ impl Load {
             let fields: Vec<u64> = line.split(' ').filter_map(|field| field.parse().ok()).collect();
             Some((fields.get(4)? * 1_000_000 + fields.get(5)?, *fields.get(2)?))
         });
-        (done.collect(), sent_away.len())
+        (done.collect(), aborted.len())
     }
 }
 
 async fn one(cluster: &TestCluster, protocol: &str, clients: usize, row: &mut Row) {
-    let old = cluster.await_whole(HEAL_S).await;
+    let old = cluster.await_converged(HEAL_S).await;
     let to = cluster.others(old)[0];
     let body = format!(
         r#"{{"leader": "{}", "candidate": "{}"}}"#,
         cluster.nodes[old].name, cluster.nodes[to].name
     );
-    let order = async || {
-        let answer = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let request = async || {
+        let answer = cluster.nodes[old]
+            .rest
+            .request("POST", "/switchover", &body)
+            .await;
         assert_eq!(answer.0, 200, "{answer:?}");
     };
-    under_load(cluster, protocol, clients, row, order).await;
+    under_load(cluster, protocol, clients, row, request).await;
 }
 
 /// Gives an order while pgbench runs through the proxies, and adds what its clients noticed.
@@ -175,43 +178,43 @@ pub(super) async fn under_load(
     protocol: &str,
     clients: usize,
     row: &mut Row,
-    order: impl AsyncFnOnce(),
+    request: impl AsyncFnOnce(),
 ) {
     let dir = tempfile::tempdir().expect("a directory for logs");
     let nodes = cluster.nodes.len();
     let loads: Vec<Load> = (0..nodes)
         .map(|node| Load::start(cluster, node, protocol, (clients + node) / nodes, dir.path()))
         .collect();
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(SETTLE).await;
     let moved = moved(cluster).await;
-    let (ordered, begun) = (wall_ms() * 1_000, boot_ns());
-    order().await;
-    let left_s = RUN_S as f64 - CALM.as_secs_f64() - seconds(boot_ns() - begun);
+    let (requested, started) = (wall_ms() * 1_000, boot_ns());
+    request().await;
+    let left_s = RUN_S as f64 - SETTLE.as_secs_f64() - seconds(boot_ns() - started);
     assert!(
         left_s > 0.0,
         "the load has ended before the order, so it has not seen the pause"
     );
-    row.orders_s.push(seconds(boot_ns() - begun));
-    tokio::time::sleep(CALM).await;
+    row.requests_s.push(seconds(boot_ns() - started));
+    tokio::time::sleep(SETTLE).await;
     for pid in loads.iter().filter_map(|load| load.child.id()) {
         // The signal of its own timer: it ends its transactions, and writes its log.
         matriarch_chaos::processes::send(pid.cast_signed(), nix::sys::signal::Signal::SIGALRM);
     }
     let mut all = Vec::new();
-    let mut sent_away = 0;
+    let mut aborted = 0;
     for load in loads {
         let (done, errors) = load.done().await;
         all.extend(done);
-        sent_away += errors;
+        aborted += errors;
     }
-    row.errors.push(sent_away);
+    row.errors.push(aborted);
     row.moved.push(self::moved(cluster).await.saturating_sub(moved));
     row.completed += all.len();
     all.sort_unstable();
     let longest =
         |done: &mut dyn Iterator<Item = &(u64, u64)>| done.map(|(_, took)| *took).max().unwrap_or(0);
     let since = |at: &u64| all.partition_point(|(done, _)| done < at);
-    let (warm, split) = (since(&(ordered - WARM_US)), since(&ordered));
+    let (warm, split) = (since(&(requested - WARM_US)), since(&requested));
     row.before_s.push(micros(longest(&mut all[warm..split].iter())));
     row.longest_s.push(micros(longest(&mut all[split..].iter())));
     let pause = all[split.saturating_sub(1)..]

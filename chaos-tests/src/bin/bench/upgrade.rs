@@ -24,7 +24,7 @@ async fn upgrade(cluster: &TestCluster, words: &[&str]) -> String {
 
 /// Waits until the target instances follow.
 async fn ready(cluster: &TestCluster) {
-    cluster.await_whole(HEAL_S).await;
+    cluster.await_converged(HEAL_S).await;
     cluster
         .until("the target instances follow", HEAL_S, async || {
             upgrade(cluster, &["status"]).await.contains("\nReady")
@@ -71,15 +71,15 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
             .shared_parameters
             .push(format!("{name}: {}", databases + 9).leak());
     }
-    let cluster = TestCluster::grown(3, options).await;
-    let primary = cluster.await_whole(HEAL_S).await;
+    let cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_converged(HEAL_S).await;
     fill(&cluster, primary, &scale.to_string()).await;
     create_schema(&cluster.nodes[primary].ip.to_string(), databases, tables);
     let from = plain::major();
     let floor = in_place(&cluster, primary, to);
-    let begun = boot_ns();
+    let started = boot_ns();
     eprintln!("{}", upgrade(&cluster, &["start", "--to", &to.to_string()]).await);
-    let prepared_s = seconds(boot_ns() - begun);
+    let prepared_s = seconds(boot_ns() - started);
     let mut text = format!(
         "`bench --upgrade {to} --trials {trials} --mode {mode}` (from {from}; pgbench TPC-B, scale {scale}, through the proxies; {tables} \
          more tables in {databases} database(s)); median (min-max). The target instances were ready after {prepared_s:.0} s. `pg_upgrade --link` on the same data, from \
@@ -88,12 +88,12 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
          |---|---|---|---|---|---|\n"
     );
     for clients in [4, 50] {
-        let (mut there, mut back) = (Row::default(), Row::default());
+        let (mut cutover, mut rollback) = (Row::default(), Row::default());
         let before: usize = rows(&cluster).await;
         for trial in 1..=trials {
             for (words, row) in [
-                (["cutover", "--force"], &mut there),
-                (["rollback", "--force"], &mut back),
+                (["cutover", "--force"], &mut cutover),
+                (["rollback", "--force"], &mut rollback),
             ] {
                 ready(&cluster).await;
                 under_load(&cluster, "simple", clients, row, async || {
@@ -110,8 +110,8 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
             }
         }
         ready(&cluster).await;
-        let differ = (rows(&cluster).await - before).abs_diff(there.completed + back.completed);
-        for (direction, row) in [("to the new version", &there), ("back", &back)] {
+        let differ = (rows(&cluster).await - before).abs_diff(cutover.completed + rollback.completed);
+        for (direction, row) in [("to the new version", &cutover), ("back", &rollback)] {
             text.push_str(&format!(
                 "| {clients} | {direction} | {} | {} | {} | {differ} |\n",
                 spread(&row.pauses_s),
@@ -124,12 +124,12 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
     if arguments.quick {
         return text;
     }
-    text + &without_second_servers(&cluster, to).await
+    text + &in_place_downtime(&cluster, to).await
 }
 
 /// How long there is no primary in an upgrade in place, for a client that writes all the time.
-async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
-    let primary = &cluster.nodes[cluster.await_whole(HEAL_S).await].postgres;
+async fn in_place_downtime(cluster: &TestCluster, to: u32) -> String {
+    let primary = &cluster.nodes[cluster.await_converged(HEAL_S).await].postgres;
     cluster
         .until("the schema may be changed again", HEAL_S, async || {
             primary.sql("CREATE TABLE last ()").await.is_ok()
@@ -137,7 +137,7 @@ async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
         .await;
     writer::prepare(cluster).await;
     let client = Writer::start(cluster);
-    client.await_flow(cluster, 30, HEAL_S).await;
+    client.await_writes(cluster, 30, HEAL_S).await;
     eprintln!(
         "{}",
         upgrade(
@@ -146,7 +146,7 @@ async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
         )
         .await
     );
-    client.await_flow(cluster, 30, HEAL_S).await;
+    client.await_writes(cluster, 30, HEAL_S).await;
     let writes = client.stop().await;
     let ends: Vec<u64> = writes
         .iter()
@@ -154,7 +154,7 @@ async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
         .map(|write| write.ended)
         .collect();
     let pause_s = seconds(ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0));
-    let lost = oracle::judge(cluster, cluster.await_whole(HEAL_S).await, &writes)
+    let lost = oracle::verify(cluster, cluster.await_converged(HEAL_S).await, &writes)
         .await
         .lost
         .len();
@@ -163,7 +163,7 @@ async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
 
 /// Transactions of pgbench that are in the database.
 async fn rows(cluster: &TestCluster) -> usize {
-    let primary = cluster.await_whole(HEAL_S).await;
+    let primary = cluster.await_converged(HEAL_S).await;
     let count = cluster.nodes[primary]
         .postgres
         .sql("SELECT count(*) FROM pgbench_history")
@@ -176,7 +176,7 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     let node = &cluster.nodes[primary];
     let dir = cluster.dir().join("in-place");
     std::fs::create_dir(&dir).expect("a directory");
-    matriarch_chaos::cluster::give_to_postgres(&dir);
+    matriarch_chaos::cluster::chown_to_postgres(&dir);
     let (old, new) = (dir.join("old"), dir.join("new"));
     let port = matriarch_chaos::addresses::POSTGRES_PORT.to_string();
     let text = |path: &Path| path.display().to_string();
@@ -225,7 +225,7 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     );
     std::fs::write(new.join("postgresql.conf"), &conf).expect("its settings");
     plain::start(&old, "");
-    let begun = boot_ns();
+    let started = boot_ns();
     plain::stop(&old);
     let (old_bin, new_dir) = (text(&bin), text(&new_bin));
     let options = [
@@ -262,7 +262,7 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
         "INSERT INTO t1 (a) VALUES ('first')",
     ];
     plain::run_of(&new_bin, "psql", &write, &dir);
-    let took = seconds(boot_ns() - begun);
+    let took = seconds(boot_ns() - started);
     plain::run_of(
         &new_bin,
         "pg_ctl",

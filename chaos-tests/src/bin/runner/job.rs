@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// A test that runs for longer is killed, and has failed.
 const DEADLINE: Duration = Duration::from_secs(900);
 /// The free space with which a directory is preferred to `/var/tmp`, in bytes.
-const ROOM: u64 = 8 << 30;
+const MIN_FREE_BYTES: u64 = 8 << 30;
 
 #[derive(Clone)]
 pub(crate) struct Test {
@@ -77,7 +77,7 @@ impl Test {
         use nix::sys::statvfs::{FsFlags, statvfs};
         let is_suitable = |dir: &&str| {
             statvfs(*dir).is_ok_and(|found| {
-                found.blocks_available() * found.fragment_size() >= ROOM
+                found.blocks_available() * found.fragment_size() >= MIN_FREE_BYTES
                     && !found.flags().contains(FsFlags::ST_NOEXEC)
             })
         };
@@ -98,7 +98,7 @@ impl Test {
 pub(crate) struct Job {
     pub(crate) test: Test,
     child: Child,
-    begun: Instant,
+    started: Instant,
     output: File,
     dir: tempfile::TempDir,
 }
@@ -125,14 +125,14 @@ impl Job {
         Ok(Self {
             test,
             child,
-            begun: Instant::now(),
+            started: Instant::now(),
             output,
             dir,
         })
     }
 
     pub(crate) fn has_ended(&mut self) -> bool {
-        self.begun.elapsed() > DEADLINE || !matches!(self.child.try_wait(), Ok(None))
+        self.started.elapsed() > DEADLINE || !matches!(self.child.try_wait(), Ok(None))
     }
 
     pub(crate) fn finish(mut self) -> io::Result<Finished> {
@@ -148,7 +148,7 @@ impl Job {
         Ok(Finished {
             test: self.test.clone(),
             outcome,
-            time: self.begun.elapsed(),
+            time: self.started.elapsed(),
             output,
         })
     }

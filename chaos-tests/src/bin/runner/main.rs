@@ -62,7 +62,7 @@ async fn main() -> io::Result<ExitCode> {
 }
 
 async fn run(arguments: Arguments) -> io::Result<ExitCode> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut tests = job::list(&io::read_to_string(io::stdin())?)?;
     tests
         .retain(|test| arguments.only.is_empty() || arguments.only.iter().any(|part| test.id.contains(part)));
@@ -92,7 +92,7 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
             }
         }
     }
-    report(&results, &arguments, begun.elapsed())?;
+    report(&results, &arguments, started.elapsed())?;
     Ok(ExitCode::from(u8::from(
         results.iter().any(|result| result.outcome.is_failure()),
     )))
@@ -123,9 +123,9 @@ async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
                 println!("{}", result.output);
             }
             if result.outcome != Outcome::Passed || result.time >= SHOWN {
-                let (word, seconds) = (result.outcome.word(), result.time.as_secs());
+                let (label, seconds) = (result.outcome.label(), result.time.as_secs());
                 println!(
-                    "[{:3}/{total}] {word:9} {seconds:3} s  {}",
+                    "[{:3}/{total}] {label:9} {seconds:3} s  {}",
                     results.len() + 1,
                     result.test.id
                 );
@@ -143,7 +143,7 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
         format!(
             "{:.1}\t{}\t{}\n",
             one.time.as_secs_f64(),
-            one.outcome.word(),
+            one.outcome.label(),
             one.test.id
         )
     });
@@ -161,7 +161,7 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
     {
         let log = dir.join(one.test.id.replace(['/', ':'], "-") + ".log");
         std::fs::write(&log, &one.output)?;
-        println!("{} {} ({})", one.outcome.word(), one.test.id, log.display());
+        println!("{} {} ({})", one.outcome.label(), one.test.id, log.display());
         for why in outcome::retries(&one.output).take(4) {
             println!("    retried: {why:.300}");
         }

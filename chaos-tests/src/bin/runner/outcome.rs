@@ -56,7 +56,7 @@ impl Outcome {
         matches!(self, Self::Failed | Self::Unavailable)
     }
 
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Passed => "ok",
             Self::Skipped => "skipped",

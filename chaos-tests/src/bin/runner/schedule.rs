@@ -9,7 +9,7 @@ const SPARE_PERCENT: u64 = 35;
 
 /// Tests by a part of their names; the first match decides.
 const GROUPS: &[(&str, Group)] = &[
-    ("system/calm::", Group::Alone),
+    ("system/cpu_saturation::", Group::Alone),
     ("system/chaos::", Group::Heavy),
     ("system/sites::", Group::Heavy),
     ("system/vip::", Group::Heavy),

@@ -176,7 +176,7 @@ pub struct Outcome {
 pub struct Application {
     journal: Arc<Mutex<Journal>>,
     clients: JoinSet<()>,
-    begun: u64,
+    started: u64,
 }
 
 impl Application {
@@ -191,21 +191,21 @@ impl Application {
         Self {
             journal,
             clients,
-            begun: boot_ns(),
+            started: boot_ns(),
         }
     }
 
-    /// Waits up to `patience` until every client has committed a new row. Returns a message for each one that has not.
-    pub async fn await_service(&self, patience: Duration) -> Vec<String> {
-        let begun = boot_ns();
+    /// Waits up to `timeout` until every client has committed a new row. Returns a message for each one that has not.
+    pub async fn await_service(&self, timeout: Duration) -> Vec<String> {
+        let started = boot_ns();
         loop {
             let mut waiting: BTreeSet<usize> = (0..CLIENTS.len()).collect();
             for row in &self.journal.lock().unwrap().acknowledged {
-                if row.sent > begun {
+                if row.sent > started {
                     waiting.remove(&row.writer);
                 }
             }
-            if waiting.is_empty() || Duration::from_nanos(boot_ns() - begun) > patience {
+            if waiting.is_empty() || Duration::from_nanos(boot_ns() - started) > timeout {
                 return waiting
                     .into_iter()
                     .map(|writer| CLIENTS[writer].describe())
@@ -215,12 +215,12 @@ impl Application {
         }
     }
 
-    /// Sends no more statements, and waits up to `patience` for those that must return.
-    pub async fn stop(mut self, disturbances: &[Disturbance], patience: Duration) -> Outcome {
+    /// Sends no more statements, and waits up to `timeout` for those that must return.
+    pub async fn stop(mut self, disturbances: &[Disturbance], timeout: Duration) -> Outcome {
         self.clients.shutdown().await;
         let stopped = boot_ns();
         while !self.outcome(disturbances).hanging.is_empty()
-            && Duration::from_nanos(boot_ns() - stopped) < patience
+            && Duration::from_nanos(boot_ns() - stopped) < timeout
         {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -233,7 +233,7 @@ impl Application {
         for &(writer, sent) in &journal.pending {
             let kind = CLIENTS[writer];
             if must_return(kind.has_keepalives, sent, disturbances) {
-                let at = seconds(sent.saturating_sub(self.begun));
+                let at = seconds(sent.saturating_sub(self.started));
                 let message = format!(
                     "{} still waits for the statement sent at {at:.1} s",
                     kind.describe()

@@ -3,7 +3,7 @@
 use super::Error;
 use super::server::run_as_postgres;
 use crate::addresses::POSTGRES_PORT;
-use crate::cluster::give_to_postgres;
+use crate::cluster::chown_to_postgres;
 use crate::node::Node;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -47,9 +47,9 @@ impl Archive {
             pgbackrest,
         };
         fs::create_dir(&archive.dir)?;
-        give_to_postgres(&archive.dir);
+        chown_to_postgres(&archive.dir);
         fs::create_dir(archive.dir.join("repository"))?;
-        give_to_postgres(&archive.dir.join("repository"));
+        chown_to_postgres(&archive.dir.join("repository"));
         let script = format!(
             "#!/bin/sh\n\
              if [ -e {dir}/failing ]; then exit 1; fi\n\
@@ -127,7 +127,7 @@ impl Archive {
             fs::remove_dir_all(dir)?;
         }
         fs::create_dir(dir)?;
-        give_to_postgres(dir);
+        chown_to_postgres(dir);
         self.configure(dir)?;
         self.run(dir, &["--archive-mode=off", "restore"])
     }

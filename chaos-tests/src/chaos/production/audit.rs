@@ -68,12 +68,12 @@ impl Acknowledged {
         let transfers = history
             .transfers
             .iter()
-            .filter(|one| one.call.fate == OperationOutcome::Ok);
+            .filter(|one| one.call.outcome == OperationOutcome::Ok);
         keys.extend(transfers.map(|transfer| format!("transfer {}", transfer.id)));
         let lists = history
             .lists
             .iter()
-            .filter(|one| one.call.fate == OperationOutcome::Ok);
+            .filter(|one| one.call.outcome == OperationOutcome::Ok);
         keys.extend(lists.flat_map(|one| &one.steps).filter_map(|step| match step {
             Step::Append(_, value) => Some(format!("element {value}")),
             Step::Read(..) => None,
@@ -108,11 +108,11 @@ impl Acknowledged {
 }
 
 /// Audits all copies, while no client writes. The members, the second site and the subscriber together, and then the archive, may
-/// take `patience` to catch up. Fails only if there is no primary that commits the marker.
+/// take `timeout` to catch up. Fails only if there is no primary that commits the marker.
 pub async fn run(
     production: &Production,
     mut expected: Acknowledged,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Vec<Finding>, Error> {
     let primary = &production.members[production.primary().await?];
     let marker = boot_ns();
@@ -127,7 +127,7 @@ pub async fn run(
     let audit = Audit {
         production,
         expected,
-        patience,
+        timeout,
     };
     let standby_site = production.standby_site.iter().flat_map(|site| &site.members);
     let copies = (production.members.iter().map(|server| (Part::Members, server)))
@@ -136,7 +136,7 @@ pub async fn run(
     let has_marker = format!("EXISTS (SELECT FROM judge WHERE writer = -1 AND seq = {marker})");
     let mut findings = Vec::new();
     for (part, server) in copies {
-        let left = patience.saturating_sub(Duration::from_nanos(boot_ns() - marker));
+        let left = timeout.saturating_sub(Duration::from_nanos(boot_ns() - marker));
         // The marker is among the expected rows, so a copy that does not catch up is reported below.
         let _ = server
             .until("the marker", left, subscriber::DATABASE, &has_marker)
@@ -150,7 +150,7 @@ pub async fn run(
 struct Audit<'a> {
     production: &'a Production,
     expected: Acknowledged,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Audit<'_> {
@@ -186,7 +186,7 @@ impl Audit<'_> {
     }
 
     /// Restores and checks. Segments of earlier timelines may still be on their way into the archive, so a failed restore is
-    /// repeated while the archive grows and `patience` has not run out.
+    /// repeated while the archive grows and `timeout` has not run out.
     async fn check_archive(&self, primary: &Server) -> Vec<Finding> {
         let failure = |error: Error| Finding {
             part: Part::Restore,
@@ -194,22 +194,22 @@ impl Audit<'_> {
         };
         let is_idle = "NOT EXISTS (SELECT FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready')";
         let idle = primary
-            .until("the archiver", self.patience, "postgres", is_idle)
+            .until("the archiver", self.timeout, "postgres", is_idle)
             .await;
         let (archive, dir) = (&self.production.archive, self.production.dir.join("restore"));
-        let begun = boot_ns();
+        let started = boot_ns();
         let mut findings = loop {
             let before = archive.files().ok();
             let findings = self.check_restore(&dir).await;
             let findings = findings.unwrap_or_else(|error| vec![failure(error)]);
             processes::kill_all_of(&dir);
             matriarch_postgres::free_memory_below(&dir);
-            let is_late = Duration::from_nanos(boot_ns() - begun) > self.patience;
+            let is_late = Duration::from_nanos(boot_ns() - started) > self.timeout;
             if findings.is_empty() || is_late {
                 break findings;
             }
             let grown = async || Ok((Some(archive.files()?) != before).then_some(()));
-            if poll("more WAL", self.patience / 4, grown).await.is_err() {
+            if poll("more WAL", self.timeout / 4, grown).await.is_err() {
                 break findings;
             }
         };

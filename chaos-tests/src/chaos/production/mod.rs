@@ -29,7 +29,7 @@ pub mod workload;
 pub use super::Error;
 
 use crate::chaos::network::Network;
-use crate::cluster::{FORM_S, TestCluster};
+use crate::cluster::{STARTUP_S, TestCluster};
 use archive::Archive;
 use matriarch_base::clock::boot_ns;
 use node_files::NodeFiles;
@@ -123,7 +123,7 @@ impl Production {
         }
         if cluster.options.takes_backups {
             let back_up = async || self.terminals[index].run("backup now").await.map(Some);
-            poll("the first backup", Duration::from_secs(FORM_S), back_up).await?;
+            poll("the first backup", Duration::from_secs(STARTUP_S), back_up).await?;
         } else {
             self.archive.back_up(&cluster.nodes[index].dir)?;
         }
@@ -133,7 +133,7 @@ impl Production {
         }
         if let Some(site) = &mut self.standby_site {
             site.start();
-            site.await_following(&self.members, Duration::from_secs(FORM_S))
+            site.await_following(&self.members, Duration::from_secs(STARTUP_S))
                 .await?;
         }
         Ok(())
@@ -141,14 +141,14 @@ impl Production {
 
     /// Rebuilds the followers that report that they cannot follow: a diverged second site, a subscriber without its slot.
     /// Returns an error for each one that does not follow afterwards.
-    pub async fn rebuild_followers(&mut self, cluster: &TestCluster, patience: Duration) -> Vec<Error> {
+    pub async fn rebuild_followers(&mut self, cluster: &TestCluster, timeout: Duration) -> Vec<Error> {
         let subscriber = if is_upgraded(cluster) {
             self.subscriber.start(cluster, &self.members).await
         } else {
             self.subscriber.rebuild_if_refused(cluster, &self.members).await
         };
         let site = match &mut self.standby_site {
-            Some(site) => site.await_following(&self.members, patience).await,
+            Some(site) => site.await_following(&self.members, timeout).await,
             None => Ok(()),
         };
         subscriber.err().into_iter().chain(site.err()).collect()
@@ -174,23 +174,23 @@ fn is_upgraded(cluster: &TestCluster) -> bool {
         .contains(&super::upgrade::VERSIONS)
 }
 
-/// Repeats `attempt` until it returns a value. After `patience` it returns the last attempt's error, or a timeout that names `what`.
+/// Repeats `attempt` until it returns a value. After `timeout` it returns the last attempt's error, or a timeout that names `what`.
 pub async fn poll<T>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     mut attempt: impl AsyncFnMut() -> Result<Option<T>, Error>,
 ) -> Result<T, Error> {
-    let begun = boot_ns();
+    let started = boot_ns();
     loop {
         let last = match attempt().await {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => None,
             Err(error) => Some(Box::new(error)),
         };
-        if Duration::from_nanos(boot_ns() - begun) > patience {
+        if Duration::from_nanos(boot_ns() - started) > timeout {
             return Err(Error::Timeout {
                 what: what.to_owned(),
-                patience,
+                timeout,
                 last,
             });
         }

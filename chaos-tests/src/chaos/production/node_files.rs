@@ -86,7 +86,7 @@ impl<'a> NodeFiles<'a> {
 
     /// Runs `matriarch init`, copies the files to the nodes, and returns the adapted node files.
     fn generate(&self, cluster: &TestCluster, scope: &str) -> Result<Vec<Value>, Error> {
-        let made = cluster.dir().join("init");
+        let created = cluster.dir().join("init");
         let nodes = cluster.nodes.iter();
         let output = Command::new(matriarch_binary())
             .args([
@@ -98,7 +98,7 @@ impl<'a> NodeFiles<'a> {
                 NETWORK,
                 "--output",
             ])
-            .arg(&made)
+            .arg(&created)
             .arg("--bin-dir")
             .arg(plain::bin_dir())
             .args(
@@ -125,9 +125,9 @@ impl<'a> NodeFiles<'a> {
             .create(true)
             .append(true)
             .open(&self.authorities)?;
-        authorities.write_all(&fs::read(made.join("ca.crt"))?)?;
+        authorities.write_all(&fs::read(created.join("ca.crt"))?)?;
         let adapt = |node: &Node| {
-            let mut file = generated::copy_files(&made, node, |text| text)?;
+            let mut file = generated::copy_files(&created, node, |text| text)?;
             self.adapt(&mut file, node, cluster)?;
             Ok(file)
         };
@@ -181,7 +181,7 @@ impl<'a> NodeFiles<'a> {
     }
 
     fn write(&self, cluster: &mut TestCluster, files: &[Value]) -> Result<Arc<ClientConfig>, Error> {
-        let tls = generated::trusting(&self.authorities)?;
+        let tls = generated::tls_config(&self.authorities)?;
         for (node, file) in cluster.nodes.iter_mut().zip(files) {
             generated::write_node_file(node, file, &tls)?;
             fs::write(super::operator::node_file(node), fs::read(node.file())?)?;

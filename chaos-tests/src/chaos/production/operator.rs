@@ -191,17 +191,18 @@ impl Operator {
         let (stop, mut stopped) = oneshot::channel();
         let own_turn = Arc::clone(&turn);
         let task = tokio::spawn(async move {
-            let (mut rng, mut deck, mut executed) = (Rng::new(!seed), Vec::new(), Vec::new());
+            let (mut rng, mut remaining, mut executed) = (Rng::new(!seed), Vec::new(), Vec::new());
             while !actions.is_empty() {
                 tokio::select! {
                     biased;
                     _ = &mut stopped => break,
                     () = tokio::time::sleep(Duration::from_millis(rng.between(4_000, 14_000))) => {}
                 }
-                if deck.is_empty() {
-                    deck.clone_from(&actions);
+                if remaining.is_empty() {
+                    remaining.clone_from(&actions);
                 }
-                let action = deck.swap_remove(usize::try_from(rng.below(deck.len() as u64)).unwrap());
+                let action =
+                    remaining.swap_remove(usize::try_from(rng.below(remaining.len() as u64)).unwrap());
                 let _turn = own_turn.lock().await;
                 let begin = boot_ns();
                 let outcome = execute(action, &terminals, Rng::new(rng.next_u64())).await;
@@ -267,7 +268,7 @@ async fn execute(action: Action, terminals: &[Terminal], mut rng: Rng) -> Result
 async fn finish_restore(terminals: &[Terminal]) -> Result<(), Error> {
     for terminal in terminals.iter().cycle().take(60) {
         let _ = terminal.run("restore finish --force").await;
-        if let Some((200, list)) = terminal.rest.latest("/procedures").await
+        if let Some((200, list)) = terminal.rest.get_latest("/procedures").await
             && let Ok(Procedures { procedures, .. }) = serde_json::from_str(&list)
             && !procedures.iter().any(|one| {
                 one.restore

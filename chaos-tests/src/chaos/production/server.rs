@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 /// Limit for a statement or a wait for a primary.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Limit for a program, in seconds.
 const PROGRAM_DEADLINE_S: &str = "300";
 
@@ -82,10 +82,10 @@ impl Server {
             tokio::spawn(connection);
             client.simple_query(sql).await
         };
-        let answer = tokio::time::timeout(PATIENCE, work).await;
+        let answer = tokio::time::timeout(WAIT_LIMIT, work).await;
         let answer = answer.map_err(|_| Error::Timeout {
             what: format!("an answer from {}", self.name),
-            patience: PATIENCE,
+            timeout: WAIT_LIMIT,
             last: None,
         })?;
         let messages = answer.map_err(|source| Error::Sql {
@@ -109,12 +109,12 @@ impl Server {
     pub async fn until(
         &self,
         what: &str,
-        patience: Duration,
+        timeout: Duration,
         database: &str,
         condition: &str,
     ) -> Result<(), Error> {
         let what = format!("{what} on {}", self.name);
-        poll(&what, patience, async || {
+        poll(&what, timeout, async || {
             Ok(self.holds(database, condition).await?.then_some(()))
         })
         .await
@@ -123,7 +123,7 @@ impl Server {
 
 /// Waits until exactly one of the reachable servers is not in recovery, and returns its index.
 pub async fn await_primary(servers: &[Server]) -> Result<usize, Error> {
-    poll("exactly one primary", PATIENCE, async || {
+    poll("exactly one primary", WAIT_LIMIT, async || {
         let mut primaries = Vec::new();
         for (index, server) in servers.iter().enumerate() {
             if matches!(

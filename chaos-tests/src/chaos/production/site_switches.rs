@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Attempts of a switch before it is canceled.
 const ATTEMPTS: usize = 3;
 
@@ -48,7 +48,7 @@ const FAULTS: [(Fault, bool); 11] = [
 
 /// Makes at least `count` switches, ending at the first site, and returns the violations.
 pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<String>, Error> {
-    testbed.grow().await?;
+    testbed.start().await?;
     let production = testbed
         .production
         .as_mut()
@@ -74,7 +74,7 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
             let is_ready = |site: &serde_json::Value| {
                 site["obstacle"].is_null() && site["others"][0]["is_reachable"] == true
             };
-            poll("both sites to be ready", PATIENCE, async || {
+            poll("both sites to be ready", WAIT_LIMIT, async || {
                 Ok(rest.get_json("/site").await.filter(is_ready))
             })
             .await?;
@@ -118,21 +118,21 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
     writers.shutdown().await;
     eprintln!("auditing {} acknowledged rows", expected.count());
     let mut violations: Vec<String> = testbed
-        .gave_up
+        .daemon_exits
         .iter()
         .map(|(.., how)| format!("a daemon exited: {how}"))
         .collect();
     let production: &mut Production = testbed.production.as_mut().expect("it was there");
     violations.extend(
         production
-            .rebuild_followers(&testbed.cluster, PATIENCE)
+            .rebuild_followers(&testbed.cluster, WAIT_LIMIT)
             .await
             .iter()
             .map(ToString::to_string),
     );
     violations.extend(production.standby_site.iter().flat_map(|site| site.exits.clone()));
     violations.extend(
-        audit::run(production, expected, PATIENCE)
+        audit::run(production, expected, WAIT_LIMIT)
             .await?
             .into_iter()
             .map(|finding| finding.message),
@@ -174,7 +174,7 @@ async fn complete(terminal: &Terminal, command: &str) -> Result<(), Error> {
 
 /// Waits until all other servers of both sites stream the primary's new WAL; returns the primary and the standby leader.
 async fn await_leaders(first: &[Server], second: &[Server]) -> Result<(usize, usize), Error> {
-    poll("all servers to follow the primary", PATIENCE, async || {
+    poll("all servers to follow the primary", WAIT_LIMIT, async || {
         let primary = await_primary(first).await?;
         let position = first[primary]
             .query("postgres", crate::chaos::inject_site::WRITE)
@@ -220,14 +220,14 @@ async fn inject(testbed: &mut Testbed, fault: Fault, victim: usize, hold: Durati
     match fault {
         Fault::None => return Ok(()),
         Fault::KillDaemon => node(testbed, victim).kill_daemon(),
-        Fault::KillNode | Fault::KillSite => hit.iter().for_each(|index| node(testbed, *index).kill_whole()),
+        Fault::KillNode | Fault::KillSite => hit.iter().for_each(|index| node(testbed, *index).kill_all()),
         Fault::IsolateNode | Fault::SeparateSites => {
-            let ways = hit.iter().flat_map(|one| {
+            let directions = hit.iter().flat_map(|one| {
                 others
                     .iter()
                     .flat_map(|other| Direction::both(Port::Node(*one), Port::Node(*other)))
             });
-            testbed.network.cut("sites", &ways.collect::<Vec<_>>())?;
+            testbed.network.cut("sites", &directions.collect::<Vec<_>>())?;
         }
     }
     tokio::time::sleep(hold).await;

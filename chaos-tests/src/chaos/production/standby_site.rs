@@ -78,14 +78,14 @@ impl StandbySite {
     ///
     /// The first site does not wait for this one, so a failover there can leave this one on an abandoned timeline. If the standby
     /// leader asks for consent, the site is rebuilt with one `matriarch reinit`. No other failure is repaired.
-    pub async fn await_following(&mut self, upstream: &[Server], patience: Duration) -> Result<(), Error> {
+    pub async fn await_following(&mut self, upstream: &[Server], timeout: Duration) -> Result<(), Error> {
         let primary = &upstream[await_primary(upstream).await?];
         let position = primary.query("postgres", "SELECT pg_current_wal_lsn()").await?;
         let follows = format!(
             "pg_last_wal_replay_lsn() >= '{}' AND EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')",
             position.concat()
         );
-        let (mut begun, mut is_rebuilt) = (boot_ns(), false);
+        let (mut started, mut is_rebuilt) = (boot_ns(), false);
         loop {
             self.supervise();
             let mut behind = Vec::new();
@@ -104,13 +104,13 @@ impl StandbySite {
                     let command = format!("reinit {STANDBY_SCOPE} {} --force", node.name);
                     self.terminals[leader].run(&command).await?;
                     self.rebuilds += 1;
-                    (begun, is_rebuilt) = (boot_ns(), true);
+                    (started, is_rebuilt) = (boot_ns(), true);
                 }
             }
-            if Duration::from_nanos(boot_ns() - begun) > patience {
+            if Duration::from_nanos(boot_ns() - started) > timeout {
                 return Err(Error::Timeout {
                     what: format!("{} to follow the first site", behind.join(", ")),
-                    patience,
+                    timeout,
                     last: None,
                 });
             }

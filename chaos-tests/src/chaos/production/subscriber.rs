@@ -13,9 +13,9 @@ use std::time::Duration;
 
 /// The published database; the subscriber has one of the same name.
 pub const DATABASE: &str = DATABASES[0];
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_LIMIT: Duration = Duration::from_secs(90);
 /// Limit for the question whether the slot is lost, which is asked during faults.
-const GLANCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const SLOT: &str = "SELECT FROM pg_replication_slots WHERE slot_name = 'cdc' AND NOT temporary";
 
 /// The subscriber.
@@ -75,9 +75,9 @@ impl Subscriber {
     async fn await_copies(&self, members: &[Server]) -> Result<(), Error> {
         let is_ready = "EXISTS (SELECT FROM pg_subscription_rel WHERE srsubstate = 'r')";
         self.server
-            .until("the initial copy", PATIENCE, DATABASE, is_ready)
+            .until("the initial copy", WAIT_LIMIT, DATABASE, is_ready)
             .await?;
-        poll("the logical slot on every member", PATIENCE, async || {
+        poll("the logical slot on every member", WAIT_LIMIT, async || {
             for member in members {
                 if !member.holds("postgres", &format!("EXISTS ({SLOT})")).await? {
                     return Ok(None);
@@ -127,7 +127,7 @@ impl Subscriber {
             "NOT EXISTS ({SLOT} UNION ALL SELECT FROM pg_replication_origin WHERE roname = 'matriarch_slot_cdc')"
         );
         primary
-            .until("the removal of the slot", PATIENCE, "postgres", &is_gone)
+            .until("the removal of the slot", WAIT_LIMIT, "postgres", &is_gone)
             .await?;
         self.subscribe(cluster, primary).await?;
         self.await_copies(members).await
@@ -163,7 +163,7 @@ impl Subscriber {
         configure_slot(cluster, &slot).await?;
         let exists = format!("EXISTS ({SLOT} AND confirmed_flush_lsn IS NOT NULL)");
         primary
-            .until("the logical slot", PATIENCE, "postgres", &exists)
+            .until("the logical slot", WAIT_LIMIT, "postgres", &exists)
             .await?;
         let subscribe = format!(
             "CREATE SUBSCRIPTION cdc CONNECTION '{}' PUBLICATION cdc WITH (create_slot = false)",
@@ -171,7 +171,7 @@ impl Subscriber {
         );
         // Before PostgreSQL 17 the standbys restart to copy the new slot, and libpq does not try the next host after a handshake that
         // was interrupted. A failed CREATE SUBSCRIPTION leaves nothing behind.
-        poll("the subscription", PATIENCE, async || {
+        poll("the subscription", WAIT_LIMIT, async || {
             self.server.query(DATABASE, &subscribe).await.map(|_| Some(()))
         })
         .await
@@ -181,7 +181,8 @@ impl Subscriber {
 /// Whether a member answers at once that it is a primary without a usable slot.
 pub async fn seems_refused(members: &[Server]) -> bool {
     for member in members {
-        if let Ok(Ok(true)) = tokio::time::timeout(GLANCE, member.holds("postgres", &is_lost())).await {
+        if let Ok(Ok(true)) = tokio::time::timeout(PROBE_TIMEOUT, member.holds("postgres", &is_lost())).await
+        {
             return true;
         }
     }
@@ -198,7 +199,7 @@ fn is_lost() -> String {
 
 async fn configure_slot(cluster: &TestCluster, slot: &Value) -> Result<(), Error> {
     let change = json!({"slots": {"cdc": slot}}).to_string();
-    poll("the change of the permanent slots", PATIENCE, async || {
+    poll("the change of the permanent slots", WAIT_LIMIT, async || {
         let answer = cluster.nodes[0].rest.send("PATCH", "/config", &change).await;
         Ok(matches!(answer, Ok((200, _))).then_some(()))
     })

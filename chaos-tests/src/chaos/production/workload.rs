@@ -13,7 +13,7 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// Limit for a client to get its answer, and for a copy to catch up, once the cluster is healthy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The running application and operator.
 pub struct Workload {
@@ -40,7 +40,7 @@ impl Workload {
                 terminals,
                 actions,
                 plan.seed,
-                plan.loud.then(boot_ns),
+                plan.verbose.then(boot_ns),
             )),
             commands: Vec::new(),
         }
@@ -64,7 +64,7 @@ impl Workload {
             for healed in faults.iter_mut() {
                 if healed.injected.since <= pause.end && pause.begin <= healed.over {
                     healed.injected.overlaps_pause = true;
-                    healed.injected.silent.clear();
+                    healed.injected.without_majority.clear();
                 }
             }
         }
@@ -78,8 +78,8 @@ impl Workload {
             is_planned: true,
         }));
         Finished {
-            unserved: self.application.await_service(PATIENCE).await,
-            application: self.application.stop(&faults, PATIENCE).await,
+            unserved: self.application.await_service(WAIT_LIMIT).await,
+            application: self.application.stop(&faults, WAIT_LIMIT).await,
             commands: self.commands,
         }
     }
@@ -95,8 +95,8 @@ impl Finished {
         mode: Mode,
         verdict: &mut Verdict,
     ) {
-        verdict.blame("a client hangs", &self.application.hanging);
-        verdict.blame("the application could not write in the end", &self.unserved);
+        verdict.add_violations("a client hangs", &self.application.hanging);
+        verdict.add_violations("the application could not write in the end", &self.unserved);
         verdict.count(
             "application rows acknowledged",
             self.application.acknowledged.len(),
@@ -123,12 +123,12 @@ impl Finished {
                     .push(format!("{} failed all {} times", action.name(), bad.len()));
             }
         }
-        let errors = production.rebuild_followers(cluster, PATIENCE).await;
+        let errors = production.rebuild_followers(cluster, WAIT_LIMIT).await;
         verdict.violations.extend(errors.iter().map(ToString::to_string));
         verdict.count("rebuilds of the subscriber", production.subscriber.rebuilds());
         if let Some(site) = &production.standby_site {
             verdict.count("rebuilds of the second site", site.rebuilds);
-            verdict.blame("a daemon of the second site exited", &site.exits);
+            verdict.add_violations("a daemon of the second site exited", &site.exits);
         }
         let findings = match self.audit(production, history, mode, verdict).await {
             Ok(findings) => findings,
@@ -148,7 +148,7 @@ impl Finished {
         });
         for Finding { part, message } in findings.into_iter().chain(skipped) {
             if part == Part::Subscriber && may_skip_rows {
-                verdict.excused.push(format!("audit: {message}"));
+                verdict.known_limits.push(format!("audit: {message}"));
             } else {
                 verdict.violations.push(format!("audit: {message}"));
             }
@@ -169,6 +169,6 @@ impl Finished {
                 .await?;
         }
         verdict.count("writes audited in every copy", expected.count());
-        audit::run(production, expected, PATIENCE).await
+        audit::run(production, expected, WAIT_LIMIT).await
     }
 }

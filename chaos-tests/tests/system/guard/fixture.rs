@@ -12,7 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio_postgres::{Client, NoTls};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 /// One of PostgreSQL's programs.
 pub(crate) fn program(name: &str) -> PathBuf {
@@ -140,7 +140,7 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, connected)
+        tokio::time::timeout(WAIT_LIMIT, connected)
             .await
             .expect("PostgreSQL answers")
     }
@@ -161,14 +161,14 @@ impl Fixture {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, at_work)
+        tokio::time::timeout(WAIT_LIMIT, at_work)
             .await
             .expect("a busy backend");
         pid
     }
 
     /// Every process that stands in the data directory.
-    pub(crate) fn inhabitants(&self) -> Vec<i32> {
+    pub(crate) fn pids(&self) -> Vec<i32> {
         let data = self.data();
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         processes
@@ -185,7 +185,7 @@ impl Drop for Fixture {
                 kill(*guard, Signal::SIGKILL);
             }
         }
-        for pid in self.inhabitants() {
+        for pid in self.pids() {
             kill(pid, Signal::SIGKILL);
         }
         matriarch_postgres::free_memory_below(self.home.path());
@@ -208,7 +208,7 @@ pub(crate) fn comm(pid: i32) -> String {
 const ATTEMPTS: usize = 5;
 
 /// Repeats an attempt that returns an error, which makes the test flaky. An attempt must check a guarantee with an assertion.
-pub(crate) async fn in_some_attempt(once: impl AsyncFn() -> Result<(), String>) {
+pub(crate) async fn with_retries(once: impl AsyncFn() -> Result<(), String>) {
     let mut failures = Vec::new();
     for _ in 0..ATTEMPTS {
         if let Some(why) = failures.last() {
@@ -229,7 +229,7 @@ pub(crate) async fn until(
     wanted: impl FnMut(&GuardState) -> bool + Send,
 ) -> GuardState {
     let mut watch = guard.watch();
-    let seen = tokio::time::timeout(PATIENCE, watch.when(wanted)).await;
+    let seen = tokio::time::timeout(WAIT_LIMIT, watch.when(wanted)).await;
     match seen {
         Ok(state) => state.unwrap(),
         Err(_) => panic!("not seen: {what}; {:?}", guard.watch().latest()),
@@ -237,9 +237,9 @@ pub(crate) async fn until(
 }
 
 /// Waits until something is so that sends no event.
-pub(crate) async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
-        while !so() {
+pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let waited = tokio::time::timeout(WAIT_LIMIT, async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });

@@ -1,6 +1,6 @@
 //! How much of the guard's margin a fence needs under load: the last acknowledged commit, measured against the deadline.
 
-use crate::guard::fixture::{Fixture, PATIENCE, postgres_user, program, until};
+use crate::guard::fixture::{Fixture, WAIT_LIMIT, postgres_user, program, until};
 use matriarch_base::clock;
 use matriarch_core::cluster::Epoch;
 use nix::time::{ClockId, clock_gettime};
@@ -119,7 +119,7 @@ async fn the_last_commit_with_a_hundred_connections_precedes_the_deadline() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
-        let at_work = tokio::time::timeout(PATIENCE, at_work).await;
+        let at_work = tokio::time::timeout(WAIT_LIMIT, at_work).await;
         at_work.expect("all clients are connected");
         let deadline = clock::now().plus(LEASE_MS);
         guard.arm(Epoch(epoch), deadline).unwrap();
@@ -131,7 +131,7 @@ async fn the_last_commit_with_a_hundred_connections_precedes_the_deadline() {
         let (last, count) = last_commit_us(fixture.home.path());
         commits.push(last - offset - deadline_us);
         counts += count;
-        assert!(fixture.inhabitants().is_empty());
+        assert!(fixture.pids().is_empty());
         guard.start(spec.clone()).await.unwrap();
         drop(fixture.client().await);
     }

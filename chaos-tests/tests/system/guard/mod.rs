@@ -3,9 +3,7 @@
 mod fixture;
 mod margin;
 
-use fixture::{
-    Fixture, comm, cpu_ms, eventually, in_some_attempt, kill, memory_kb, postgres_user, run, until,
-};
+use fixture::{Fixture, comm, cpu_ms, eventually, kill, memory_kb, postgres_user, run, until, with_retries};
 use matriarch_base::clock;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::processes;
@@ -47,8 +45,8 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     let its = |file| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
     assert_eq!(its("oom_score_adj"), own("oom_score_adj"));
     // The guard itself is never chosen, where this process could have chosen the same for itself.
-    let keeper = guard.pid().unwrap();
-    let score = std::fs::read_to_string(format!("/proc/{keeper}/oom_score_adj")).unwrap();
+    let guard_pid = guard.pid().unwrap();
+    let score = std::fs::read_to_string(format!("/proc/{guard_pid}/oom_score_adj")).unwrap();
     assert_eq!(score.trim() == "-1000", may_protect(), "{score}");
     let status = its("status");
     let line = |key| {
@@ -86,9 +84,9 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
         Err(GuardError::Refused(_))
     ));
 
-    let keeper = guard.pid().unwrap();
+    let guard_pid = guard.pid().unwrap();
     guard.quit().await.unwrap();
-    eventually("the guard has gone", || comm(keeper) != "matriarch-guard").await;
+    eventually("the guard has gone", || comm(guard_pid) != "matriarch-guard").await;
     assert!(!fixture.raft.path().join("guard.sock").exists());
 }
 
@@ -153,7 +151,7 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
     for round in 1..=10 {
         let (pid, _client) = fixture.start(&guard).await;
         let orphan = fixture.busy_backend().await;
-        let all = fixture.inhabitants();
+        let all = fixture.pids();
         assert!(
             all.contains(&pid) && all.contains(&orphan) && all.len() > 4,
             "{all:?}"
@@ -168,14 +166,14 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
             (known - killed) / 1_000_000,
             (clock::boot_ns() - killed) / 1_000_000,
         ));
-        assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
+        assert_eq!(fixture.pids(), Vec::<i32>::new());
     }
     println!("postmaster killed: (exit known, all reaped) after ms: {times:?}");
 }
 
 #[tokio::test]
 async fn the_logging_collector_writes_the_final_messages() {
-    in_some_attempt(async || last_words_written().await).await;
+    with_retries(async || last_words_written().await).await;
 }
 
 async fn last_words_written() -> Result<(), String> {
@@ -199,7 +197,7 @@ async fn last_words_written() -> Result<(), String> {
         (comm(pid).as_str(), comm(orphan).as_str()),
         ("postgres", "postgres")
     );
-    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.pids(), Vec::<i32>::new());
     log.ends_with("database system is shut down\n")
         .then_some(())
         .ok_or_else(|| format!("the log lacks the final message:\n{log}"))
@@ -227,7 +225,7 @@ async fn writer(client: Client) -> Arc<AtomicU64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgresql_is_fenced_by_the_deadline_if_the_lease_is_not_renewed() {
-    in_some_attempt(async || renewed_and_fenced().await).await;
+    with_retries(async || renewed_and_fenced().await).await;
 }
 
 async fn renewed_and_fenced() -> Result<(), String> {
@@ -236,9 +234,9 @@ async fn renewed_and_fenced() -> Result<(), String> {
     let (pid, client) = fixture.start(&guard).await;
     let busy = fixture.busy_backend().await;
     let writes = writer(client).await;
-    let begun = clock::now();
+    let started = clock::now();
     let mut deadline = Moment(0);
-    while clock::now().since(begun) < 3000 {
+    while clock::now().since(started) < 3000 {
         deadline = clock::now().plus(2000);
         guard
             .arm(Epoch(7), deadline)
@@ -254,7 +252,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
         state.fenced == Some(Epoch(7)) && state.clean
     })
     .await;
-    let told = clock::boot_ns() / 1000;
+    let notified = clock::boot_ns() / 1000;
     let last = writes.load(Ordering::SeqCst) / 1000;
     if last <= (deadline.0 - 1000) * 1000 {
         return Err(format!("the last row {last} us, long before {deadline:?}"));
@@ -264,7 +262,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
         "an acknowledgement at {last} us, after {deadline:?}"
     );
     assert_eq!((state.postmaster, state.armed, state.exits), (None, None, 1));
-    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.pids(), Vec::<i32>::new());
     assert_ne!(comm(busy), "postgres");
     assert!(matches!(
         guard.arm(Epoch(7), deadline.plus(60_000)),
@@ -274,7 +272,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
     println!(
         "fence: last acknowledgement {} us, all reaped and told {} us after deadline - 300 ms",
         last.saturating_sub(quit_at),
-        told.saturating_sub(quit_at)
+        notified.saturating_sub(quit_at)
     );
 
     guard.arm(Epoch(8), clock::now().plus(60_000)).unwrap();
@@ -295,7 +293,7 @@ async fn await_fence(fixture: &Fixture, guard: &Guard, deadline: Moment) -> Guar
         return state;
     }
     assert_eq!(
-        fixture.inhabitants(),
+        fixture.pids(),
         Vec::<i32>::new(),
         "processes outlived the deadline"
     );
@@ -304,7 +302,7 @@ async fn await_fence(fixture: &Fixture, guard: &Guard, deadline: Moment) -> Guar
 
 #[tokio::test]
 async fn stopped_processes_are_killed_in_time() {
-    in_some_attempt(async || stopped_and_fenced().await).await;
+    with_retries(async || stopped_and_fenced().await).await;
 }
 
 async fn stopped_and_fenced() -> Result<(), String> {
@@ -318,22 +316,22 @@ async fn stopped_and_fenced() -> Result<(), String> {
     kill(stopped, Signal::SIGSTOP);
     kill(pid, Signal::SIGSTOP);
     await_fence(&fixture, &guard, deadline).await;
-    let told = clock::now();
-    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
+    let notified = clock::now();
+    assert_eq!(fixture.pids(), Vec::<i32>::new());
     println!(
         "fence of stopped processes: all reaped and told {} ms before the deadline",
-        deadline.since(told)
+        deadline.since(notified)
     );
-    (told < deadline)
+    (notified < deadline)
         .then_some(())
-        .ok_or_else(|| format!("told {} ms late", told.since(deadline)))
+        .ok_or_else(|| format!("told {} ms late", notified.since(deadline)))
 }
 
 #[tokio::test]
 async fn a_restarted_daemon_reattaches_and_postgresql_is_fenced_without_a_daemon() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
-    let keeper = guard.pid();
+    let guard_pid = guard.pid();
     let (pid, client) = fixture.start(&guard).await;
     let deadline = clock::now().plus(60_000);
     guard.arm(Epoch(2), deadline).unwrap();
@@ -342,7 +340,7 @@ async fn a_restarted_daemon_reattaches_and_postgresql_is_fenced_without_a_daemon
 
     let guard = fixture.attach().await;
     let state = guard.watch().latest();
-    assert_eq!((guard.pid(), state.postmaster), (keeper, Some(pid)));
+    assert_eq!((guard.pid(), state.postmaster), (guard_pid, Some(pid)));
     assert_eq!((state.armed, state.exits), (Some((Epoch(2), deadline)), 0));
     client.query_one("select 1", &[]).await.unwrap();
     assert!(
@@ -359,7 +357,7 @@ async fn a_restarted_daemon_reattaches_and_postgresql_is_fenced_without_a_daemon
     })
     .await;
     drop(guard);
-    eventually("fenced without a daemon", || fixture.inhabitants().is_empty()).await;
+    eventually("fenced without a daemon", || fixture.pids().is_empty()).await;
     let guard = fixture.attach().await;
     assert_eq!(guard.watch().latest().fenced, Some(Epoch(3)));
 }
@@ -370,20 +368,20 @@ async fn postgresql_exits_with_its_guard_and_starts_under_a_new_guard() {
     let guard = fixture.attach().await;
     let (_, client) = fixture.start(&guard).await;
     let orphan = fixture.busy_backend().await;
-    let keeper = guard.pid().unwrap();
-    kill(keeper, Signal::SIGKILL);
+    let guard_pid = guard.pid().unwrap();
+    kill(guard_pid, Signal::SIGKILL);
     until(&guard, "the loss", |state| !state.connected).await;
     let state = until(&guard, "another guard", |state| state.connected).await;
     let next = guard.pid().unwrap();
     fixture.guards.lock().unwrap().push(next);
-    assert_ne!(next, keeper);
+    assert_ne!(next, guard_pid);
     assert_eq!((state.postmaster, state.exits), (None, 1));
     assert_eq!(state.last_exit, Some(Exit::GuardDied));
     assert!(matches!(guard.heartbeat(), 1..));
 
     guard.kill_all().await.unwrap();
     assert!(guard.watch().latest().clean);
-    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.pids(), Vec::<i32>::new());
     assert_ne!(comm(orphan), "postgres");
     drop(client);
     let (_, client) = fixture.start(&guard).await;
@@ -428,7 +426,7 @@ async fn an_operators_program_in_the_data_directory_survives() {
 
 #[tokio::test]
 async fn an_externally_started_postgresql_is_also_fenced() {
-    in_some_attempt(async || found_and_fenced().await).await;
+    with_retries(async || found_and_fenced().await).await;
 }
 
 async fn found_and_fenced() -> Result<(), String> {
@@ -447,28 +445,28 @@ async fn found_and_fenced() -> Result<(), String> {
     let deadline = clock::now().plus(800);
     guard.arm(Epoch(1), deadline).unwrap();
     let state = await_fence(&fixture, &guard, deadline).await;
-    let told = clock::now();
+    let notified = clock::now();
     assert!(state.clean);
     postmaster.wait().unwrap();
-    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
-    (told < deadline)
+    assert_eq!(fixture.pids(), Vec::<i32>::new());
+    (notified < deadline)
         .then_some(())
-        .ok_or_else(|| format!("told {} ms late", told.since(deadline)))
+        .ok_or_else(|| format!("told {} ms late", notified.since(deadline)))
 }
 
 #[tokio::test]
 async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_exits() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
-    let keeper = guard.pid().unwrap();
+    let guard_pid = guard.pid().unwrap();
     fixture.start(&guard).await;
     for entry in std::fs::read_dir(fixture.raft.path()).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
     drop(guard);
     let next = fixture.attach().await;
-    assert_ne!(next.pid(), Some(keeper));
-    eventually("the old guard has gone", || comm(keeper) != "matriarch-guard").await;
+    assert_ne!(next.pid(), Some(guard_pid));
+    eventually("the old guard has gone", || comm(guard_pid) != "matriarch-guard").await;
     fixture.start(&next).await;
 }
 
@@ -478,7 +476,7 @@ async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_exits() {
 async fn the_guard_does_not_stop_a_released_postgresql() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
-    let keeper = guard.pid().unwrap();
+    let guard_pid = guard.pid().unwrap();
     let (_, client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(600_000)).unwrap();
     let refused = guard.release().await;
@@ -504,7 +502,7 @@ async fn the_guard_does_not_stop_a_released_postgresql() {
         &["-D", &data, "-w", "-l", "/dev/null", "-o", &options, "start"],
     );
     let client = fixture.client().await;
-    eventually("the guard has gone", || comm(keeper) != "matriarch-guard").await;
+    eventually("the guard has gone", || comm(guard_pid) != "matriarch-guard").await;
     client.query_one("select 1", &[]).await.unwrap();
 }
 
@@ -514,26 +512,26 @@ async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
     let guard = fixture.attach().await;
     let (_, _client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(3000)).unwrap();
-    let keeper = guard.pid().unwrap();
-    let (beats, cpu, since) = (guard.heartbeat(), cpu_ms(keeper), clock::now());
+    let guard_pid = guard.pid().unwrap();
+    let (beats, cpu, since) = (guard.heartbeat(), cpu_ms(guard_pid), clock::now());
     eventually("ten turns", || guard.heartbeat() >= beats + 10).await;
     let wall = clock::now().since(since);
-    let used = cpu_ms(keeper) - cpu;
+    let used = cpu_ms(guard_pid) - cpu;
     println!("guard while armed: {used:.2} ms of processor time in {wall} ms");
     assert!(used < 20.0, "{used} ms in {wall} ms");
 
-    processes::freeze(keeper);
+    processes::freeze(guard_pid);
     let stopped = guard.heartbeat();
     // Several turns long.
     tokio::time::sleep(Duration::from_millis(400)).await;
     assert_eq!(guard.heartbeat(), stopped, "a stopped guard shows no heartbeat");
-    kill(keeper, Signal::SIGCONT);
+    kill(guard_pid, Signal::SIGCONT);
 
     until(&guard, "fenced", |state| state.fenced == Some(Epoch(1))).await;
-    let anonymous = fixture::allocated_kb(keeper);
+    let anonymous = fixture::allocated_kb(guard_pid);
     println!(
         "guard: heap and stacks {anonymous} kB, locked {} kB",
-        memory_kb(keeper, "VmLck:")
+        memory_kb(guard_pid, "VmLck:")
     );
     assert!(anonymous <= 1024, "{anonymous} kB");
 }

@@ -41,7 +41,7 @@ async fn receives_nothing(standby: &Server) -> bool {
     matches!(standby.session.receives_nothing().await, Ok(true))
 }
 
-async fn tell(standby: &Server) {
+async fn remove_upstream(standby: &Server) {
     standby.configure(None).await;
     standby.session.reload().await.unwrap();
 }
@@ -62,7 +62,7 @@ async fn is_over(mut held: TcpStream, listener: &TcpListener) {
 async fn a_connecting_wal_receiver_exits_before_reception_is_reported_as_stopped() {
     let site = Site::new();
     let (standby, listener, held) = connecting(&site).await;
-    tell(&standby).await;
+    remove_upstream(&standby).await;
     until("nothing receives", 20, async || receives_nothing(&standby).await).await;
     is_over(held, &listener).await;
 }
@@ -76,7 +76,7 @@ async fn a_frozen_wal_receiver_is_reported_as_running_until_it_exits() {
         .find(|process| process.title().contains("walreceiver"))
         .expect("it has a process");
     processes::freeze(receiver.pid);
-    tell(&standby).await;
+    remove_upstream(&standby).await;
     until("the new configuration holds", 10, async || {
         standby
             .number("SELECT (current_setting('primary_conninfo') = '')::int::bigint")

@@ -1,7 +1,7 @@
 //! Rewinds and base backups, also interrupted ones: nothing that is half done starts.
 
 use super::site::{Server, Site, timed, until};
-use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::processes;
 use matriarch_core::cluster::{CopyId, Revision, Timeline};
 use matriarch_postgres::{CopyDir, DataDir, NodeFiles, Postgres, Probe};
@@ -13,7 +13,7 @@ async fn diverged(site: &Site) -> (Server, Server) {
 }
 
 /// The same where the old one did all this before it was lost.
-async fn diverged_by(site: &Site, deeds: &[&str]) -> (Server, Server) {
+async fn diverged_by(site: &Site, statements: &[&str]) -> (Server, Server) {
     let mut old = site.primary(0).await;
     old.sql("CREATE TABLE rows (i int); INSERT INTO rows SELECT generate_series(1, 1000)")
         .await;
@@ -24,8 +24,8 @@ async fn diverged_by(site: &Site, deeds: &[&str]) -> (Server, Server) {
     new.kill();
     old.sql("UPDATE rows SET i = -i; INSERT INTO rows SELECT generate_series(5001, 6000)")
         .await;
-    for deed in deeds {
-        old.sql(deed).await;
+    for statement in statements {
+        old.sql(statement).await;
     }
     old.kill();
     new.start().await;
@@ -44,8 +44,8 @@ async fn diverged_by(site: &Site, deeds: &[&str]) -> (Server, Server) {
 
 async fn assert_same_rows(left: &Server, right: &Server) {
     let target = left.probed().await.location;
-    let there = |probe: &Probe| probe.replayed >= target && probe.timeline == Some(Timeline(3));
-    right.until("it has everything", 20, there).await;
+    let has_caught_up = |probe: &Probe| probe.replayed >= target && probe.timeline == Some(Timeline(3));
+    right.until("it has everything", 20, has_caught_up).await;
     let sum = "SELECT sum(i)::bigint * 1000000 + count(*) FROM rows";
     assert_eq!(left.number(sum).await, right.number(sum).await);
 }
@@ -148,17 +148,17 @@ async fn a_rewind_archives_pending_wal_and_restores_missing_wal() {
     assert_same_rows(&new, &old).await;
 }
 
-/// Rewinds a server whose oldest segment waits for the archiver, after `spoil` has changed that file or its surroundings. Returns
+/// Rewinds a server whose oldest segment waits for the archiver, after `corrupt` has changed that file or its surroundings. Returns
 /// whether the segment was archived.
-async fn is_archived_before_a_rewind(spoil: impl Fn(&Path)) -> bool {
+async fn is_archived_before_a_rewind(corrupt: impl Fn(&Path)) -> bool {
     let site = Site::new();
     let archive = site.path().join("archive");
     std::fs::create_dir(&archive).unwrap();
-    give_to_postgres(&archive);
+    chown_to_postgres(&archive);
     let (old, new) = diverged(&site).await;
     let (log, name) = (old.data_dir().join("pg_wal"), "000000010000000000000001");
     std::fs::write(log.join(format!("archive_status/{name}.ready")), "").unwrap();
-    spoil(&log.join(name));
+    corrupt(&log.join(name));
     let mut conf = old.conf(None);
     conf.parameters.insert("archive_mode".to_owned(), "on".to_owned());
     // It succeeds also for the mark of the hold, which names no file.
@@ -314,7 +314,7 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
     let place = |name: &str| {
         let dir = site.path().join(name);
         std::fs::create_dir(&dir).unwrap();
-        give_to_postgres(&dir);
+        chown_to_postgres(&dir);
         dir
     };
     let (fast, mine, disk) = (place("fast0"), place("fast1"), place("disk1"));
@@ -367,8 +367,8 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
     let half = disk.join("pg.matriarch-new");
     std::fs::create_dir_all(half.join("pg_tblspc")).unwrap();
     std::os::unix::fs::symlink(&mine, half.join(format!("pg_tblspc/{oid}"))).unwrap();
-    for made in [half.join("pg_tblspc"), half] {
-        give_to_postgres(&made);
+    for created in [half.join("pg_tblspc"), half] {
+        chown_to_postgres(&created);
     }
     let major = standby.postgres.version().major;
     for left in &[
@@ -376,11 +376,11 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
         format!("hands_node_1.matriarch-new/PG_{major}_2/5"),
     ] {
         std::fs::create_dir_all(mine.join(left)).unwrap();
-        for made in Path::new(left)
+        for created in Path::new(left)
             .ancestors()
             .filter(|path| !path.as_os_str().is_empty())
         {
-            give_to_postgres(&mine.join(made));
+            chown_to_postgres(&mine.join(created));
         }
     }
     // Where there is no room for both, the old data goes first; the new one goes to the same places all the same.
@@ -431,7 +431,7 @@ async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
     let mut server = site.primary(0).await;
     let (space, data) = (site.path().join("space"), server.data_dir().to_owned());
     std::fs::create_dir(&space).unwrap();
-    give_to_postgres(&space);
+    chown_to_postgres(&space);
     server
         .sql(&format!("CREATE TABLESPACE far LOCATION '{}'", space.display()))
         .await;
@@ -459,7 +459,7 @@ async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
     std::fs::create_dir_all(&kept).unwrap();
     [kept.parent().unwrap(), &kept]
         .into_iter()
-        .for_each(give_to_postgres);
+        .for_each(chown_to_postgres);
     interrupt_every_rename(&kept, || {
         first.install(&third, Timeline(1)).is_ok() || third.is_kept().unwrap()
     });

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// What the server makes of a parameter in its files.
-fn understood(dir: &Path, name: &str) -> String {
+fn effective_value(dir: &Path, name: &str) -> String {
     let text = plain::run("postgres", &["-D", dir.to_str().unwrap(), "-C", name]);
     text.strip_suffix('\n').unwrap_or(&text).to_owned()
 }
@@ -67,16 +67,16 @@ async fn settings_survive_the_quoting() {
         .extend(nasty.map(|(name, value)| (name.to_owned(), value.to_owned())));
     assert!(server.postgres.conf().write(&conf).await.unwrap());
     for (name, value) in nasty {
-        assert_eq!(understood(dir, name), value, "{name}");
+        assert_eq!(effective_value(dir, name), value, "{name}");
     }
     assert_eq!(
-        understood(dir, "work_mem"),
+        effective_value(dir, "work_mem"),
         "5120",
         "what ALTER SYSTEM set otherwise stays"
     );
-    assert_eq!(understood(dir, "primary_conninfo"), "");
-    assert_eq!(understood(dir, "restore_command"), "");
-    assert_eq!(understood(dir, "wal_retrieve_retry_interval"), "100");
+    assert_eq!(effective_value(dir, "primary_conninfo"), "");
+    assert_eq!(effective_value(dir, "restore_command"), "");
+    assert_eq!(effective_value(dir, "wal_retrieve_retry_interval"), "100");
     assert!(
         std::fs::read_to_string(dir.join("postgresql.conf"))
             .unwrap()
@@ -139,11 +139,11 @@ fn bin_dir_must_contain_all_required_binaries() {
     ] {
         assert!(dir.join(program).is_file(), "{program} in {}", dir.display());
     }
-    let lonely = site.path().join("bin");
-    std::fs::create_dir(&lonely).unwrap();
-    std::os::unix::fs::symlink(dir.join("postgres"), lonely.join("postgres")).unwrap();
+    let incomplete = site.path().join("bin");
+    std::fs::create_dir(&incomplete).unwrap();
+    std::os::unix::fs::symlink(dir.join("postgres"), incomplete.join("postgres")).unwrap();
     let mut setup = site.setup(0);
-    setup.bin_dir = Some(lonely);
+    setup.bin_dir = Some(incomplete);
     let why = Postgres::new(setup).err().unwrap().to_string();
     assert!(
         why.contains("postgresql.bin_dir") && why.contains("initdb"),
@@ -242,7 +242,7 @@ async fn inspect_classifies_the_data_directory() {
     let (postgres, dir) = (&server.postgres, server.data_dir());
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Absent);
     std::fs::create_dir(dir).unwrap();
-    matriarch_chaos::cluster::give_to_postgres(dir);
+    matriarch_chaos::cluster::chown_to_postgres(dir);
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Empty);
     std::fs::write(dir.join("thesis.txt"), "").unwrap();
     assert!(matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_)));

@@ -63,7 +63,7 @@ fn place(path: &std::path::Path, like: &std::path::Path, bytes: &[u8]) {
     std::fs::rename(&fresh, path).unwrap();
 }
 
-fn said(server: &Server, words: &str) -> bool {
+fn has_logged(server: &Server, words: &str) -> bool {
     std::fs::read_to_string(server.log()).unwrap().contains(words)
 }
 
@@ -95,7 +95,7 @@ async fn postgresql_cannot_promote_or_start_with_an_incomplete_segment() {
     let _ = standby.session.promote().await;
     standby.ended("its promotion fails").await;
     assert!(
-        said(&standby, "PANIC:  invalid magic number 0000 in "),
+        has_logged(&standby, "PANIC:  invalid magic number 0000 in "),
         "{}",
         std::fs::read_to_string(standby.log()).unwrap()
     );
@@ -104,7 +104,7 @@ async fn postgresql_cannot_promote_or_start_with_an_incomplete_segment() {
     standby.postgres.data().set_standby_signal(true).unwrap();
     standby.spawn();
     standby.ended("its start fails").await;
-    assert!(said(&standby, "according to history file"));
+    assert!(has_logged(&standby, "according to history file"));
     assert_eq!(standby.postgres.wal().half_segments().unwrap(), [half]);
     standby.postgres.wal().remove_half_segments().unwrap();
     standby.start().await;

@@ -64,12 +64,12 @@ impl Session {
         let mut follower = SessionTracker::new(&first, [7; SECRET]);
         follower.follow_text();
         let mut session = Self { stream, follower };
-        session.answered().await;
+        session.read_response().await;
         session
     }
 
     /// What the server says until the session rests.
-    async fn answered(&mut self) -> String {
+    async fn read_response(&mut self) -> String {
         let mut all = Vec::new();
         let mut buffer = [0; 1000];
         while !self.follower.is_idle() {
@@ -85,7 +85,7 @@ impl Session {
         String::from_utf8_lossy(&all).into_owned()
     }
 
-    async fn say(&mut self, messages: &[(u8, &str)]) -> String {
+    async fn exchange(&mut self, messages: &[(u8, &str)]) -> String {
         let bytes = messages
             .iter()
             .flat_map(|(kind, body)| message(*kind, body))
@@ -93,25 +93,25 @@ impl Session {
         let insertions = self.follower.frontend(&bytes).unwrap();
         let bytes = with_insertions(&bytes, &insertions);
         self.stream.write_all(&bytes).await.unwrap();
-        self.answered().await
+        self.read_response().await
     }
 
-    async fn ask(&mut self, sql: &str) -> String {
-        self.say(&[(b'Q', &format!("{sql}\0"))]).await
+    async fn query(&mut self, sql: &str) -> String {
+        self.exchange(&[(b'Q', &format!("{sql}\0"))]).await
     }
 
     /// Goes on at this server, on a connection that comes from there.
-    async fn take_to(
+    async fn move_to(
         &mut self,
         server: &Server,
         from: &str,
         credentials: Credentials,
     ) -> Result<(), LoginError> {
         let replay = self.examined().await.unwrap();
-        self.take_with(replay, server, from, credentials).await
+        self.move_with(replay, server, from, credentials).await
     }
 
-    async fn take_with(
+    async fn move_with(
         &mut self,
         replay: SessionState,
         server: &Server,
@@ -151,9 +151,9 @@ impl Session {
     }
 
     /// Goes on with what the server tells of it.
-    async fn take_examined(&mut self, server: &Server) -> Result<(), Fixed> {
+    async fn move_examined(&mut self, server: &Server) -> Result<(), Fixed> {
         let replay = self.examined().await?;
-        self.take_with(replay, server, TRUST, Credentials::None)
+        self.move_with(replay, server, TRUST, Credentials::None)
             .await
             .unwrap();
         Ok(())
@@ -224,21 +224,21 @@ async fn primary(site: &Site) -> Server {
 async fn a_moved_session_keeps_its_state() {
     let site = Site::new();
     let server = primary(&site).await;
-    let ways = [
+    let methods = [
         ("scram", TRUST, Credentials::None),
         ("scram", SCRAM, secret()),
         ("scram", MD5, secret()),
         ("md5", MD5, secret()),
         ("scram", CLEAR, secret()),
     ];
-    for (user, from, credentials) in ways {
+    for (user, from, credentials) in methods {
         let mut session = Session::open(&server, user).await;
         session
-            .ask("SET TimeZone = 'Asia/Tokyo'; SET application_name = 'it''s \\ me'")
+            .query("SET TimeZone = 'Asia/Tokyo'; SET application_name = 'it''s \\ me'")
             .await;
-        session.ask("SET statement_timeout = '54321ms'").await;
-        session.ask("SET work_mem = '7MB'").await;
-        session.ask("SET search_path = pg_catalog").await;
+        session.query("SET statement_timeout = '54321ms'").await;
+        session.query("SET work_mem = '7MB'").await;
+        session.query("SET search_path = pg_catalog").await;
         let parsed = [
             (
                 b'P',
@@ -246,8 +246,8 @@ async fn a_moved_session_keeps_its_state() {
             ),
             (b'S', ""),
         ];
-        session.say(&parsed).await;
-        session.take_to(&server, from, credentials).await.unwrap();
+        session.exchange(&parsed).await;
+        session.move_to(&server, from, credentials).await.unwrap();
         for (setting, expected) in [
             ("TimeZone", "Asia/Tokyo"),
             ("application_name", "it's \\ me"),
@@ -256,7 +256,7 @@ async fn a_moved_session_keeps_its_state() {
             ("search_path", "pg_catalog"),
             ("geqo", "off"),
         ] {
-            let shown = session.ask(&format!("SHOW {setting}")).await;
+            let shown = session.query(&format!("SHOW {setting}")).await;
             assert!(
                 shown.contains(expected),
                 "{user} from {from}: {setting} is {shown:?}"
@@ -267,15 +267,15 @@ async fn a_moved_session_keeps_its_state() {
             (b'E', "\0\0\0\0\0"),
             (b'S', ""),
         ];
-        let answer = session.say(&run).await;
+        let answer = session.exchange(&run).await;
         assert!(answer.contains("SELECT 1"), "{user} from {from}: {answer:?}");
         session.follower.movable().unwrap();
         // Once more, from where it is now.
-        session.take_to(&server, TRUST, Credentials::None).await.unwrap();
-        assert!(session.ask("SHOW work_mem").await.contains("7MB"));
-        session.ask("DISCARD ALL").await;
-        session.take_to(&server, TRUST, Credentials::None).await.unwrap();
-        assert!(!session.ask("SHOW statement_timeout").await.contains("54321"));
+        session.move_to(&server, TRUST, Credentials::None).await.unwrap();
+        assert!(session.query("SHOW work_mem").await.contains("7MB"));
+        session.query("DISCARD ALL").await;
+        session.move_to(&server, TRUST, Credentials::None).await.unwrap();
+        assert!(!session.query("SHOW statement_timeout").await.contains("54321"));
     }
 }
 
@@ -292,19 +292,19 @@ async fn a_session_that_cannot_be_moved_reports_the_reason() {
         (CLEAR, wrong, "(28P01)"),
         (NOBODY, secret(), "(28000)"),
     ] {
-        let error = session.take_to(&server, from, credentials).await.unwrap_err();
+        let error = session.move_to(&server, from, credentials).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{from}: {error}");
     }
     // The old connection is none the worse for it.
-    assert!(session.ask("SELECT 1").await.contains("SELECT 1"));
+    assert!(session.query("SELECT 1").await.contains("SELECT 1"));
     // The same user is not the same there.
     server.sql("ALTER ROLE scram SUPERUSER").await;
     let error = session
-        .take_to(&server, TRUST, Credentials::None)
+        .move_to(&server, TRUST, Credentials::None)
         .await
         .unwrap_err();
     assert_eq!(error, LoginError::Differs("is_superuser".to_owned()));
-    session.ask("LISTEN x").await;
+    session.query("LISTEN x").await;
     assert_eq!(session.examined().await, Err(Fixed::Listens));
 }
 
@@ -314,9 +314,11 @@ async fn restoring_statements_does_not_wait_for_a_deferrable_snapshot() {
     let server = primary(&site).await;
     let mut session = Session::open(&server, "scram").await;
     let parsed = [(b'P', "mine\0SELECT 1\0\0\0"), (b'S', "")];
-    session.say(&parsed).await;
+    session.exchange(&parsed).await;
     session
-        .ask("SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY, DEFERRABLE")
+        .query(
+            "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY, DEFERRABLE",
+        )
         .await;
     let mut writer = Session::open(&server, "scram").await;
     // The tracker is bypassed, because it would wait for the end of the transaction.
@@ -326,8 +328,8 @@ async fn restoring_statements_does_not_wait_for_a_deferrable_snapshot() {
     );
     writer.stream.write_all(&begin).await.unwrap();
     writer.stream.read_u8().await.unwrap();
-    session.take_to(&server, TRUST, Credentials::None).await.unwrap();
-    let shown = session.ask("SHOW transaction_isolation").await;
+    session.move_to(&server, TRUST, Credentials::None).await.unwrap();
+    let shown = session.query("SHOW transaction_isolation").await;
     assert!(shown.contains("serializable"), "{shown:?}");
 }
 
@@ -337,7 +339,7 @@ async fn a_session_is_not_moved_to_a_standby() {
     let server = primary(&site).await;
     let standby = site.standby(1, &server).await;
     let mut session = Session::open(&server, "scram").await;
-    let error = session.take_to(&standby, SCRAM, secret()).await.unwrap_err();
+    let error = session.move_to(&standby, SCRAM, secret()).await.unwrap_err();
     assert_eq!(error, LoginError::Standby);
 }
 
@@ -347,9 +349,9 @@ async fn a_session_prepared_on_a_standby_becomes_usable_after_promotion() {
     let server = primary(&site).await;
     let standby = site.standby(1, &server).await;
     let mut session = Session::open(&server, "scram").await;
-    session.ask("SET statement_timeout = '54321ms'").await;
+    session.query("SET statement_timeout = '54321ms'").await;
     let parsed = [(b'P', "mine\0SELECT pg_is_in_recovery()\0\0\0"), (b'S', "")];
-    session.say(&parsed).await;
+    session.exchange(&parsed).await;
     let mut stands = Vec::new();
     let replay = session.examined().await.unwrap();
     for _ in 0..2 {
@@ -372,9 +374,9 @@ async fn a_session_prepared_on_a_standby_becomes_usable_after_promotion() {
     stream.write_all(&login.arrive()).await.unwrap();
     let landed = log_in(&mut login, &mut stream).await.unwrap();
     session.land(stream, landed.expect("it is the primary"));
-    assert!(session.ask("SHOW statement_timeout").await.contains("54321"));
+    assert!(session.query("SHOW statement_timeout").await.contains("54321"));
     let run = [(b'B', "\0mine\0\0\0\0\0\0\0"), (b'E', "\0\0\0\0\0"), (b'S', "")];
-    assert!(session.say(&run).await.contains("SELECT 1"));
+    assert!(session.exchange(&run).await.contains("SELECT 1"));
     session.follower.movable().unwrap();
 }
 
@@ -392,12 +394,12 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         "LISTEN x",
         "UNLISTEN x",
     ] {
-        session.ask(text).await;
+        session.query(text).await;
     }
     session
-        .say(&[(b'P', "mine\0SELECT $1::int\0\0\0"), (b'S', "")])
+        .exchange(&[(b'P', "mine\0SELECT $1::int\0\0\0"), (b'S', "")])
         .await;
-    session.take_examined(&server).await.unwrap();
+    session.move_examined(&server).await.unwrap();
     for (setting, expected) in [
         ("app.tenant", "12345"),
         ("search_path", "\"$user\", pg_catalog"),
@@ -405,11 +407,11 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         ("default_transaction_isolation", "serializable"),
         ("geqo", "off"),
     ] {
-        let shown = session.ask(&format!("SHOW {setting}")).await;
+        let shown = session.query(&format!("SHOW {setting}")).await;
         assert!(shown.contains(expected), "{setting} is {shown:?}");
     }
     let statements = session
-        .ask("SELECT string_agg(name, ' ') FROM pg_prepared_statements")
+        .query("SELECT string_agg(name, ' ') FROM pg_prepared_statements")
         .await;
     assert!(
         statements.contains("mine") && !statements.contains("matriarch"),
@@ -433,10 +435,10 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
             Fixed::Cursor,
         ),
     ] {
-        session.ask(text).await;
-        assert_eq!(session.take_examined(&server).await, Err(why), "{text}");
-        session.ask(back).await;
-        session.take_examined(&server).await.unwrap();
+        session.query(text).await;
+        assert_eq!(session.move_examined(&server).await, Err(why), "{text}");
+        session.query(back).await;
+        session.move_examined(&server).await.unwrap();
     }
     // What the server cannot tell stays a reason.
     for text in [
@@ -445,8 +447,8 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         "DO $$ BEGIN PERFORM set_config('app.tenant', '5', false); END $$",
     ] {
         let mut session = Session::open(&server, "scram").await;
-        session.ask(text).await;
-        assert_eq!(session.take_examined(&server).await, Err(Fixed::Hidden), "{text}");
+        session.query(text).await;
+        assert_eq!(session.move_examined(&server).await, Err(Fixed::Hidden), "{text}");
     }
 }
 
@@ -460,17 +462,17 @@ async fn a_prepared_statement_whose_types_have_changed_is_not_replayed() {
     for text in ["INSERT INTO at VALUES ($1)", "SELECT ts FROM at", "TABLE at"] {
         let mut session = Session::open(&server, "scram").await;
         let answer = session
-            .say(&[(b'P', &format!("mine\0{text}\0\0\0")), (b'S', "")])
+            .exchange(&[(b'P', &format!("mine\0{text}\0\0\0")), (b'S', "")])
             .await;
         assert!(
             !answer.contains("ts"),
             "the client is told what it did not ask: {answer:?}"
         );
         server.sql("ALTER TABLE other ALTER n TYPE bigint").await;
-        session.take_to(&server, TRUST, Credentials::None).await.unwrap();
+        session.move_to(&server, TRUST, Credentials::None).await.unwrap();
         server.sql("ALTER TABLE at ALTER ts TYPE timestamptz").await;
         let error = session
-            .take_to(&server, TRUST, Credentials::None)
+            .move_to(&server, TRUST, Credentials::None)
             .await
             .unwrap_err();
         assert!(matches!(error, LoginError::Differs(_)), "{text}: {error}");

@@ -320,7 +320,7 @@ async fn slots_are_created_advanced_and_dropped() {
     standby.session.slots().ensure_on_standby(&other).await.unwrap();
     let place = "SELECT (restart_lsn - '0/0')::bigint FROM pg_replication_slots WHERE slot_name = 'node_3'";
     let at = async || Lsn(standby.number(place).await.cast_unsigned());
-    let made = at().await;
+    let created = at().await;
     primary.sql("CREATE TABLE more (i int)").await;
     let location = primary.probed().await.location.unwrap();
     standby
@@ -334,7 +334,7 @@ async fn slots_are_created_advanced_and_dropped() {
     };
     advance(location).await;
     assert_eq!(at().await, location);
-    advance(made).await;
+    advance(created).await;
     assert_eq!(at().await, location, "back it does not go");
     advance(Lsn(location.0 + (1 << 40))).await;
     assert!(

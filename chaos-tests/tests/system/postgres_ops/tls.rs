@@ -25,7 +25,7 @@ impl Identity {
         let signed = params.self_signed(&pair).unwrap();
         std::fs::write(&certificate, signed.pem()).unwrap();
         std::fs::write(&key, pair.serialize_pem()).unwrap();
-        let made = std::process::Command::new("openssl")
+        let created = std::process::Command::new("openssl")
             .args(["pkcs8", "-topk8", "-v2", "aes256", "-passout"])
             .arg(format!("pass:{KEY_PASSWORD}"))
             .arg("-in")
@@ -33,7 +33,7 @@ impl Identity {
             .arg("-out")
             .arg(&sealed)
             .status();
-        assert!(made.unwrap().success());
+        assert!(created.unwrap().success());
         for file in [&certificate, &key, &sealed] {
             std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
             if let Some((uid, gid)) = postgres_ids() {

@@ -49,7 +49,7 @@ fn segment(server: &Server, timeline: u32, lsn: Lsn) -> (PathBuf, u64) {
     (server.data_dir().join("pg_wal").join(name), lsn.0 % SEGMENT)
 }
 
-fn scribble(server: &Server, at: Lsn, bytes: &[u8]) {
+fn overwrite(server: &Server, at: Lsn, bytes: &[u8]) {
     let (path, offset) = segment(server, 1, at);
     let file = OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(bytes, offset).unwrap();
@@ -170,14 +170,14 @@ async fn a_torn_final_wal_record_is_not_counted() {
     let end = primary.postgres.wal().end(probe.location).await.unwrap().unwrap();
     // Garbage behind the end changes nothing.
     let room = (8192 - end.lsn.0 % 8192).min(100);
-    scribble(&primary, end.lsn, &vec![0xA5; usize::try_from(room).unwrap()]);
+    overwrite(&primary, end.lsn, &vec![0xA5; usize::try_from(room).unwrap()]);
     assert_eq!(
         primary.postgres.wal().end(probe.location).await.unwrap(),
         Some(end)
     );
     // The last record without its last bytes is none.
     let torn = Lsn(end.lsn.0 - 12);
-    scribble(&primary, torn, &[0x5A; 8]);
+    overwrite(&primary, torn, &[0x5A; 8]);
     let shorter = primary.postgres.wal().end(probe.location).await.unwrap().unwrap();
     assert!(shorter.lsn < end.lsn, "{shorter:?} {end:?}");
     assert_eq!(recovered(&mut primary).await, shorter.lsn);
@@ -190,10 +190,13 @@ async fn the_wal_end_after_a_segment_switch_matches_the_server() {
     let mut primary = site.primary(0).await;
     primary.sql("CREATE TABLE rows (i int)").await;
     primary.sql("SELECT pg_switch_wal()").await;
-    let says = primary.probed().await.location.unwrap();
+    let reported = primary.probed().await.location.unwrap();
     primary.kill();
-    let end = primary.postgres.wal().end(Some(says)).await.unwrap().unwrap();
-    assert!(end.lsn >= says && end.lsn.0 - says.0 < 4096, "{end:?} {says}");
+    let end = primary.postgres.wal().end(Some(reported)).await.unwrap().unwrap();
+    assert!(
+        end.lsn >= reported && end.lsn.0 - reported.0 < 4096,
+        "{end:?} {reported}"
+    );
     assert_eq!(recovered(&mut primary).await, end.lsn);
 }
 
@@ -214,10 +217,10 @@ async fn the_wal_end_is_on_the_new_timeline_before_its_first_checkpoint() {
     new.session.promote().await.unwrap();
     new.until("it is promoted", 20, |probe| !probe.in_recovery).await;
     new.sql("INSERT INTO rows SELECT generate_series(1, 1000)").await;
-    let says = new.probed().await.location.unwrap();
+    let reported = new.probed().await.location.unwrap();
     new.kill();
     let end = new.postgres.wal().end(None).await.unwrap().unwrap();
     assert_eq!(end.timeline, Timeline(3));
-    assert!(end.lsn >= says);
+    assert!(end.lsn >= reported);
     assert_eq!(recovered(&mut new).await, end.lsn);
 }

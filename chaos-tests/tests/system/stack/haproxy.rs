@@ -1,15 +1,15 @@
 //! HAProxy itself, with the file in configs/ and with the lines that people already have, in front of three nodes.
 
-use crate::stack::{FAILOVER_S, RETURN_S, arrive, arrives_at, front, through};
+use crate::stack::{FAILOVER_S, RETURN_S, connects_to, frontend_ip, through, try_connect};
 use matriarch_chaos::TestCluster;
-use matriarch_chaos::companions::{self, Running, program};
+use matriarch_chaos::third_party::{self, Running, program};
 use std::path::Path;
 
 /// A failover as seen through checks every three seconds of which three must fail, twice over.
 const SLOW_CHECKS_S: u64 = FAILOVER_S + 20;
 
 /// What the manuals of ten years told people to write.
-const HABITS: &str = "
+const LEGACY_CONFIG: &str = "
 listen habit-primary
     bind *:5100
     option httpchk OPTIONS /master
@@ -41,16 +41,19 @@ listen habit-replicas
 
 /// A HAProxy in front of a cluster, with both files; its runtime socket is in the cluster's directory.
 pub(crate) fn start(program: &Path, cluster: &TestCluster) -> Running {
-    let text = format!("{}\n{HABITS}", include_str!("../../../../configs/haproxy.cfg"));
-    companions::start_haproxy(program, cluster.dir(), &companions::addresses(cluster), &text)
+    let text = format!(
+        "{}\n{LEGACY_CONFIG}",
+        include_str!("../../../../configs/haproxy.cfg")
+    );
+    third_party::start_haproxy(program, cluster.dir(), &third_party::addresses(cluster), &text)
 }
 
 /// Waits until port 5000 leads only to this node. Before its first checks, HAProxy sends sessions to every server in turn.
 pub(crate) async fn await_checks(cluster: &TestCluster, primary: usize) {
-    let config = through(cluster, front(cluster), 5000);
+    let config = through(cluster, frontend_ip(cluster), 5000);
     let is_checked = async || {
         for _ in &cluster.nodes {
-            if !arrives_at(cluster, &config, primary).await {
+            if !connects_to(cluster, &config, primary).await {
                 return false;
             }
         }
@@ -62,8 +65,8 @@ pub(crate) async fn await_checks(cluster: &TestCluster, primary: usize) {
 }
 
 async fn leads_to(cluster: &TestCluster, port: u16, standby: bool) -> bool {
-    let config = through(cluster, front(cluster), port);
-    matches!(arrive(cluster, &config).await, Some((_, _, found)) if found == standby)
+    let config = through(cluster, frontend_ip(cluster), port);
+    matches!(try_connect(cluster, &config).await, Some((_, _, found)) if found == standby)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,8 +74,8 @@ async fn haproxy_follows_a_failover_with_the_shipped_and_common_patroni_configur
     let Some(program) = program("haproxy") else {
         return;
     };
-    let mut cluster = TestCluster::three().await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start_default().await;
+    let old = cluster.await_converged(RETURN_S).await;
     let _balancer = start(&program, &cluster);
     for (port, standby) in [
         (5000, false),
@@ -89,14 +92,14 @@ async fn haproxy_follows_a_failover_with_the_shipped_and_common_patroni_configur
             .await;
     }
     // Until its first check every server counts as up for HAProxy, and gets sessions.
-    let config = through(&cluster, front(&cluster), 5000);
+    let config = through(&cluster, frontend_ip(&cluster), 5000);
     let session = cluster
         .find("a session of the primary", SLOW_CHECKS_S, async || {
-            let (session, node, _) = arrive(&cluster, &config).await?;
+            let (session, node, _) = try_connect(&cluster, &config).await?;
             (node == old).then_some(session)
         })
         .await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != old).await;
     for port in [5000, 5101, 5100] {
         let what = format!("port {port} leads to the new primary");
@@ -111,7 +114,7 @@ async fn haproxy_follows_a_failover_with_the_shipped_and_common_patroni_configur
         "a session of the deposed primary lives on"
     );
     cluster.nodes[old].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     cluster
         .until("port 5001 leads to a standby", SLOW_CHECKS_S, async || {
             leads_to(&cluster, 5001, true).await

@@ -2,8 +2,8 @@
 
 use crate::stack::{FAILOVER_S, RETURN_S, named};
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::companions::program;
 use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::third_party::program;
 use matriarch_chaos::{Options, TestCluster};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -77,8 +77,8 @@ async fn await_types(cluster: &TestCluster, java: &Java, primary: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jdbc_with_all_hosts_follows_the_primary() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let old = cluster.await_converged(RETURN_S).await;
     // What the driver asks a server that does not tell it unasked, as those before 14 do.
     for (node, expected) in (0..3).map(|node| (node, if node == old { "off" } else { "on" })) {
         let answer = cluster.nodes[node]
@@ -93,10 +93,10 @@ async fn jdbc_with_all_hosts_follows_the_primary() {
     };
     let java = Java::start(&program, &cluster);
     await_types(&cluster, &java, old).await;
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     await_types(&cluster, &java, new).await;
     cluster.nodes[old].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     await_types(&cluster, &java, new).await;
 }

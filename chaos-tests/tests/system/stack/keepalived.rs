@@ -1,10 +1,10 @@
 //! keepalived with the file in configs/ beside three machines of our own: the address is where the probe says 200.
 
-use crate::stack::{FAILOVER_S, RETURN_S, arrives_at, through};
+use crate::stack::{FAILOVER_S, RETURN_S, connects_to, through};
 use matriarch_chaos::Options;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
 use matriarch_chaos::chaos::testbed::{NODES, Testbed, in_testbed};
-use matriarch_chaos::companions::{Running, program};
+use matriarch_chaos::third_party::{Running, program};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -61,7 +61,7 @@ async fn await_at(testbed: &Testbed, node: usize) {
         .cluster
         .until("the address is at the primary alone", MOVE_S, async || {
             (0..NODES).all(|i| has(testbed, i) == (i == node))
-                && arrives_at(&testbed.cluster, &config, node).await
+                && connects_to(&testbed.cluster, &config, node).await
         })
         .await;
 }
@@ -72,25 +72,25 @@ fn keepalived_with_the_shipped_check_moves_the_virtual_ip() {
         return;
     };
     let options = Options {
-        everywhere: true,
+        listen_on_all: true,
         ..Options::default()
     };
     in_testbed(options, "keepalived moves the address", None, async |testbed| {
-        testbed.grow().await.unwrap();
+        testbed.start().await.unwrap();
         let _all = start(&program, testbed);
         let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
         await_at(testbed, first).await;
         let second = testbed.cluster.others(first)[0];
         testbed.cluster.switch_over(first, second).await;
         await_at(testbed, second).await;
-        testbed.cluster.nodes[second].kill_whole();
+        testbed.cluster.nodes[second].kill_all();
         let third = testbed
             .cluster
             .await_primary(FAILOVER_S, |node| node != second)
             .await;
         await_at(testbed, third).await;
         testbed.cluster.nodes[second].start();
-        testbed.cluster.await_whole(RETURN_S).await;
+        testbed.cluster.await_converged(RETURN_S).await;
         await_at(testbed, third).await;
     });
 }

@@ -7,7 +7,7 @@ use matriarch_chaos::{Options, TestCluster, plain};
 use std::process::Command;
 
 /// The node at which `psql` arrives with these words at the end of its URL.
-fn arrives(cluster: &TestCluster, words: &str) -> Option<usize> {
+fn connected_node(cluster: &TestCluster, words: &str) -> Option<usize> {
     let hosts: Vec<String> = cluster
         .nodes
         .iter()
@@ -29,7 +29,7 @@ async fn await_primary_and_standby(cluster: &TestCluster, primary: usize) {
         let words = format!("target_session_attrs={words}");
         cluster
             .until(&words, FAILOVER_S, async || {
-                arrives(cluster, &words) == Some(primary)
+                connected_node(cluster, &words) == Some(primary)
             })
             .await;
     }
@@ -37,7 +37,7 @@ async fn await_primary_and_standby(cluster: &TestCluster, primary: usize) {
         let words = format!("target_session_attrs={words}");
         cluster
             .until(&words, FAILOVER_S, async || {
-                arrives(cluster, &words).is_some_and(|node| node != primary)
+                connected_node(cluster, &words).is_some_and(|node| node != primary)
             })
             .await;
     }
@@ -56,35 +56,35 @@ fn knows_load_balance_hosts() -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn libpq_with_all_hosts_connects_according_to_target_session_attrs() {
-    let mut cluster = TestCluster::grown(3, Options::calm()).await;
-    let old = cluster.await_whole(RETURN_S).await;
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let old = cluster.await_converged(RETURN_S).await;
     await_primary_and_standby(&cluster, old).await;
     if knows_load_balance_hosts() {
         let words = "target_session_attrs=standby&load_balance_hosts=random";
         for standby in cluster.others(old) {
             cluster
                 .until("each standby is chosen at some time", RETURN_S, async || {
-                    arrives(&cluster, words) == Some(standby)
+                    connected_node(&cluster, words) == Some(standby)
                 })
                 .await;
         }
     } else {
         matriarch_chaos::skipped!("load_balance_hosts needs libpq 16 or newer");
     }
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     await_primary_and_standby(&cluster, new).await;
     // Nobody but the primary is left: a standby is preferred, not demanded.
     let last = cluster.others(new).into_iter().find(|node| *node != old).unwrap();
     cluster.nodes[old].start();
-    cluster.await_whole(RETURN_S).await;
+    cluster.await_converged(RETURN_S).await;
     for node in [old, last] {
         cluster.nodes[node].postgres.freeze();
     }
     cluster
         .until("the primary, where no standby answers", FAILOVER_S, async || {
-            arrives(&cluster, "target_session_attrs=prefer-standby") == Some(new)
+            connected_node(&cluster, "target_session_attrs=prefer-standby") == Some(new)
         })
         .await;
-    assert_eq!(arrives(&cluster, "target_session_attrs=standby"), None);
+    assert_eq!(connected_node(&cluster, "target_session_attrs=standby"), None);
 }

@@ -7,7 +7,7 @@ mod libpq;
 mod notify;
 mod pgbouncer;
 
-use matriarch_chaos::{TestCluster, companions};
+use matriarch_chaos::{TestCluster, third_party};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
@@ -20,8 +20,8 @@ const RETURN_S: u64 = 90;
 const CONNECT: Duration = Duration::from_secs(2);
 
 /// The address in front of a cluster on loopback.
-fn front(cluster: &TestCluster) -> Ipv4Addr {
-    companions::front(cluster.nodes[0].ip)
+fn frontend_ip(cluster: &TestCluster) -> Ipv4Addr {
+    third_party::frontend_ip(cluster.nodes[0].ip)
 }
 
 /// How a client connects there, as superuser.
@@ -40,27 +40,29 @@ fn through(cluster: &TestCluster, at: Ipv4Addr, port: u16) -> Config {
 
 /// A session, with the node that it has come to and whether that is a standby. In one simple query: a pooler may give
 /// each statement to another server.
-async fn arrive(cluster: &TestCluster, config: &Config) -> Option<(Client, usize, bool)> {
+async fn try_connect(cluster: &TestCluster, config: &Config) -> Option<(Client, usize, bool)> {
     let work = async {
         let (client, connection) = config.connect(NoTls).await.ok()?;
         tokio::spawn(connection);
-        let (node, standby) = place(cluster, &client).await?;
+        let (node, standby) = current_node(cluster, &client).await?;
         Some((client, node, standby))
     };
     tokio::time::timeout(CONNECT, work).await.ok()?
 }
 
 /// The same from one who tries again: the way is there, and somebody may be busy for a moment.
-async fn come(cluster: &TestCluster, config: &Config) -> (Client, usize, bool) {
+async fn connect_with_retry(cluster: &TestCluster, config: &Config) -> (Client, usize, bool) {
     cluster
-        .find("a session", FAILOVER_S, async || arrive(cluster, config).await)
+        .find("a session", FAILOVER_S, async || {
+            try_connect(cluster, config).await
+        })
         .await
 }
 
 /// The node that answers a session now, and whether it is a standby.
-async fn place(cluster: &TestCluster, client: &Client) -> Option<(usize, bool)> {
-    let asked = "SELECT current_setting('data_directory'), pg_is_in_recovery()";
-    let answer = client.simple_query(asked).await;
+async fn current_node(cluster: &TestCluster, client: &Client) -> Option<(usize, bool)> {
+    let query = "SELECT current_setting('data_directory'), pg_is_in_recovery()";
+    let answer = client.simple_query(query).await;
     let answer = answer
         .inspect_err(|why| eprintln!("the session has ended: {why:?}"))
         .ok()?;
@@ -81,6 +83,6 @@ fn named(cluster: &TestCluster, data_dir: &str) -> Option<usize> {
 }
 
 /// Whether a new session arrives at this node.
-async fn arrives_at(cluster: &TestCluster, config: &Config, node: usize) -> bool {
-    matches!(arrive(cluster, config).await, Some((_, found, _)) if found == node)
+async fn connects_to(cluster: &TestCluster, config: &Config, node: usize) -> bool {
+    matches!(try_connect(cluster, config).await, Some((_, found, _)) if found == node)
 }

@@ -2,11 +2,11 @@
 
 use crate::stack::haproxy;
 use crate::stack::pgbouncer::{Pooler, Servers};
-use crate::stack::{FAILOVER_S, RETURN_S, arrive, arrives_at, front, through};
+use crate::stack::{FAILOVER_S, RETURN_S, connects_to, frontend_ip, through, try_connect};
 use matriarch_base::clock::boot_ns;
-use matriarch_chaos::companions::{self, program};
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster};
+use matriarch_chaos::third_party::{self, program};
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,12 +14,12 @@ use tokio::task::JoinHandle;
 use tokio_postgres::{Config, NoTls};
 
 /// HAProxy's own checks need twice three seconds for a new server (`rise 2`), and this starts when it serves.
-const TOLD_S: u64 = 5;
+const NOTIFIED_S: u64 = 5;
 const CLIENTS: usize = 4;
 
 /// What a client saw: when it was answered last, how long it waited at most, and what went wrong.
 #[derive(Default)]
-struct AgedReport {
+struct Activity {
     longest_ns: u64,
     rows: u64,
     errors: Vec<String>,
@@ -27,14 +27,14 @@ struct AgedReport {
 
 /// Clients that write rows through the pooler and never give up.
 struct Writers {
-    seen: Arc<Mutex<AgedReport>>,
+    seen: Arc<Mutex<Activity>>,
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Writers {
     fn start(config: &Config) -> Self {
-        let (seen, stop) = (Arc::<Mutex<AgedReport>>::default(), Arc::<AtomicBool>::default());
+        let (seen, stop) = (Arc::<Mutex<Activity>>::default(), Arc::<AtomicBool>::default());
         let tasks = (0..CLIENTS).map(|_| tokio::spawn(write(config.clone(), seen.clone(), stop.clone())));
         let tasks = tasks.collect();
         Self { seen, stop, tasks }
@@ -45,7 +45,7 @@ impl Writers {
     }
 
     /// Waits until rows flow.
-    async fn await_flow(&self, cluster: &TestCluster) {
+    async fn await_writes(&self, cluster: &TestCluster) {
         let before = self.rows();
         cluster
             .until("rows through PgBouncer", FAILOVER_S, async || {
@@ -54,7 +54,7 @@ impl Writers {
             .await;
     }
 
-    async fn stop(self) -> AgedReport {
+    async fn stop(self) -> Activity {
         self.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
             task.await.unwrap();
@@ -63,7 +63,7 @@ impl Writers {
     }
 }
 
-async fn write(config: Config, seen: Arc<Mutex<AgedReport>>, stop: Arc<AtomicBool>) {
+async fn write(config: Config, seen: Arc<Mutex<Activity>>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::SeqCst) {
         let (client, connection) = match config.connect(NoTls).await {
             Ok(connected) => connected,
@@ -98,8 +98,8 @@ fn configure(cluster: &TestCluster, node: &Node) {
     let section = format!(
         "notify:\n  haproxy:\n    socket: {}\n    backend: habit-primary\n  pgbouncer:\n    address: {}:6432\n    \
          password: {PASSWORD}\n    hosts_file: {}\n",
-        companions::haproxy_socket(cluster.dir()).display(),
-        front(cluster),
+        third_party::haproxy_socket(cluster.dir()).display(),
+        frontend_ip(cluster),
         Pooler::hosts_file(cluster).display()
     );
     let text = std::fs::read_to_string(node.file()).unwrap();
@@ -107,25 +107,25 @@ fn configure(cluster: &TestCluster, node: &Node) {
 }
 
 /// A daemon that was killed while the pooler was paused lets the clients go when it is back.
-async fn let_go(cluster: &mut TestCluster, pooler: &Pooler, primary: usize) {
+async fn assert_pooler_is_resumed(cluster: &mut TestCluster, pooler: &Pooler, primary: usize) {
     let standby = cluster.others(primary)[0];
     let (console, connection) = pooler.console(cluster).connect(NoTls).await.unwrap();
     tokio::spawn(connection);
     console.batch_execute("PAUSE").await.unwrap();
-    let label = front(cluster).to_string().replace('.', "-");
+    let label = frontend_ip(cluster).to_string().replace('.', "-");
     let mark = cluster.nodes[standby]
         .dir
         .join(format!("raft/pgbouncer-{label}-6432.paused"));
     cluster.nodes[standby].kill_daemon();
     std::fs::write(&mark, "").unwrap();
     assert!(
-        !arrives_at(cluster, &pooler.client(cluster), primary).await,
+        !connects_to(cluster, &pooler.client(cluster), primary).await,
         "it is not paused"
     );
     cluster.nodes[standby].start();
     cluster
         .until("the pooler goes on", RETURN_S, async || {
-            arrives_at(cluster, &pooler.client(cluster), primary).await
+            connects_to(cluster, &pooler.client(cluster), primary).await
         })
         .await;
     cluster
@@ -138,7 +138,7 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
     let (Some(balancer), Some(pgbouncer)) = (program("haproxy"), program("pgbouncer")) else {
         return;
     };
-    let mut cluster = TestCluster::new(3, Options::calm());
+    let mut cluster = TestCluster::new(3, Options::long_lease());
     let _balancer = haproxy::start(&balancer, &cluster);
     std::fs::write(Pooler::hosts_file(&cluster), "").unwrap();
     let pooler = Pooler::start(&pgbouncer, &cluster, &Servers::Named, "transaction", 6432);
@@ -146,30 +146,30 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
         configure(&cluster, node);
     }
     cluster.nodes.iter_mut().for_each(Node::start);
-    let first = cluster.await_whole(FORM_S).await;
+    let first = cluster.await_converged(STARTUP_S).await;
     cluster.nodes[first]
         .postgres
         .sql("CREATE TABLE told (n int)")
         .await
         .unwrap();
-    let slow = through(&cluster, front(&cluster), 5100);
+    let slow = through(&cluster, frontend_ip(&cluster), 5100);
     for config in [&slow, &pooler.client(&cluster)] {
         cluster
             .until("a way to the primary", FAILOVER_S, async || {
-                arrives_at(&cluster, config, first).await
+                connects_to(&cluster, config, first).await
             })
             .await;
     }
     let writers = Writers::start(&pooler.client(&cluster));
-    writers.await_flow(&cluster).await;
+    writers.await_writes(&cluster).await;
     let second = cluster.others(first)[0];
     cluster.switch_over(first, second).await;
     cluster
-        .until("HAProxy leads to the new primary", TOLD_S, async || {
-            arrives_at(&cluster, &slow, second).await
+        .until("HAProxy leads to the new primary", NOTIFIED_S, async || {
+            connects_to(&cluster, &slow, second).await
         })
         .await;
-    writers.await_flow(&cluster).await;
+    writers.await_writes(&cluster).await;
     let seen = writers.stop().await;
     println!(
         "switchover through PgBouncer: {} rows, longest wait {:.3} s",
@@ -177,28 +177,28 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
         Duration::from_nanos(seen.longest_ns).as_secs_f64()
     );
     let log = cluster.nodes[first].log();
-    let told = log
+    let reported = log
         .lines()
         .filter(|line| line.contains("paused") || line.contains("for the switchover"));
-    let told: Vec<&str> = told.collect();
-    assert!(seen.errors.is_empty(), "{:?}: {told:#?}", seen.errors);
-    cluster.await_whole(RETURN_S).await;
+    let reported: Vec<&str> = reported.collect();
+    assert!(seen.errors.is_empty(), "{:?}: {reported:#?}", seen.errors);
+    cluster.await_converged(RETURN_S).await;
     // A failover: nobody was asked to wait, and both go to the new primary.
     let writers = Writers::start(&pooler.client(&cluster));
-    writers.await_flow(&cluster).await;
-    cluster.nodes[second].kill_whole();
+    writers.await_writes(&cluster).await;
+    cluster.nodes[second].kill_all();
     for config in [&slow, &pooler.client(&cluster)] {
         cluster
             .until(
                 "both lead to a new primary",
                 FAILOVER_S,
-                async || matches!(arrive(&cluster, config).await, Some((_, node, false)) if node != second),
+                async || matches!(try_connect(&cluster, config).await, Some((_, node, false)) if node != second),
             )
             .await;
     }
-    writers.await_flow(&cluster).await;
+    writers.await_writes(&cluster).await;
     writers.stop().await;
     cluster.nodes[second].start();
-    let third = cluster.await_whole(RETURN_S).await;
-    let_go(&mut cluster, &pooler, third).await;
+    let third = cluster.await_converged(RETURN_S).await;
+    assert_pooler_is_resumed(&mut cluster, &pooler, third).await;
 }

@@ -1,10 +1,10 @@
 //! PgBouncer with the file in configs/, in session and in transaction mode, in front of HAProxy and of the built-in proxy.
 
 use crate::stack::haproxy;
-use crate::stack::{FAILOVER_S, arrives_at, come, front, place, through};
-use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
-use matriarch_chaos::companions::{Running, program};
+use crate::stack::{FAILOVER_S, connect_with_retry, connects_to, current_node, frontend_ip, through};
+use matriarch_chaos::cluster::{chown_to_postgres, postgres_ids};
 use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::third_party::{Running, program};
 use matriarch_chaos::{Options, TestCluster};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ impl Pooler {
         mode: &str,
         port: u16,
     ) -> Self {
-        let at = front(cluster);
+        let at = frontend_ip(cluster);
         let dir = cluster.dir().join(format!("pgbouncer-{at}-{port}"));
         std::fs::create_dir(&dir).unwrap();
         let users: String = ["postgres", "pgbouncer"]
@@ -70,7 +70,7 @@ impl Pooler {
             .replace("/var/run/postgresql", &dir.display().to_string());
         let file = dir.join("pgbouncer.ini");
         std::fs::write(&file, text).unwrap();
-        give_to_postgres(&dir);
+        chown_to_postgres(&dir);
         let mut command = Command::new(program);
         if postgres_ids().is_some() {
             command.args(["-u", "postgres"]);
@@ -112,7 +112,7 @@ async fn pgbouncer_behind_haproxy_follows_a_failover_in_both_modes() {
     let (Some(balancer), Some(pgbouncer)) = (program("haproxy"), program("pgbouncer")) else {
         return;
     };
-    let cluster = TestCluster::three().await;
+    let cluster = TestCluster::start_default().await;
     let old = cluster.await_primary(FAILOVER_S, |_| true).await;
     let _balancer = haproxy::start(&balancer, &cluster);
     // A pool keeps a connection that has reached a standby.
@@ -129,10 +129,10 @@ async fn pgbouncer_in_front_of_the_proxy_follows_a_failover_in_both_modes() {
         sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {PROXY_PORT}\n"),
         ..Options::default()
     };
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     let old = cluster.await_primary(FAILOVER_S, |_| true).await;
-    let door = cluster.nodes[cluster.others(old)[0]].ip;
-    follows_a_failover(cluster, old, &pgbouncer, &Servers::Proxy(door)).await;
+    let proxy_ip = cluster.nodes[cluster.others(old)[0]].ip;
+    follows_a_failover(cluster, old, &pgbouncer, &Servers::Proxy(proxy_ip)).await;
 }
 
 async fn follows_a_failover(mut cluster: TestCluster, old: usize, pgbouncer: &Path, servers: &Servers) {
@@ -141,26 +141,26 @@ async fn follows_a_failover(mut cluster: TestCluster, old: usize, pgbouncer: &Pa
     for pooler in [&session, &transaction] {
         cluster
             .until("PgBouncer leads to the primary", FAILOVER_S, async || {
-                arrives_at(&cluster, &pooler.client(&cluster), old).await
+                connects_to(&cluster, &pooler.client(&cluster), old).await
             })
             .await;
     }
-    let (bound, _, _) = come(&cluster, &session.client(&cluster)).await;
-    let (loose, _, _) = come(&cluster, &transaction.client(&cluster)).await;
-    cluster.nodes[old].kill_whole();
+    let (bound, _, _) = connect_with_retry(&cluster, &session.client(&cluster)).await;
+    let (loose, _, _) = connect_with_retry(&cluster, &transaction.client(&cluster)).await;
+    cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     for pooler in [&session, &transaction] {
         cluster
             .until("PgBouncer leads to the new primary", FAILOVER_S, async || {
-                arrives_at(&cluster, &pooler.client(&cluster), new).await
+                connects_to(&cluster, &pooler.client(&cluster), new).await
             })
             .await;
     }
     assert_eq!(
-        place(&cluster, &bound).await,
+        current_node(&cluster, &bound).await,
         None,
         "a session of the lost primary"
     );
     // Between transactions a client of a transaction pool has no server that it could lose.
-    assert_eq!(place(&cluster, &loose).await, Some((new, false)));
+    assert_eq!(current_node(&cluster, &loose).await, Some((new, false)));
 }

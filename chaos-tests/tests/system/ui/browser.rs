@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 /// A command of the browser is answered within this time, or the browser is broken.
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a page is looked at.
 const POLL: Duration = Duration::from_millis(100);
 /// What distributions call the program.
@@ -29,10 +29,10 @@ pub struct Browser {
     child: Child,
     pipe: ChildStdin,
     messages: Receiver<Value>,
-    asked: u64,
+    last_id: u64,
     session: String,
     /// What went wrong in the page: exceptions, refused resources, messages of level error.
-    pub complaints: Vec<String>,
+    pub errors: Vec<String>,
     _profile: tempfile::TempDir,
 }
 
@@ -75,9 +75,9 @@ impl Browser {
             child,
             pipe,
             messages,
-            asked: 0,
+            last_id: 0,
             session: String::new(),
-            complaints: Vec::new(),
+            errors: Vec::new(),
             _profile: profile,
         };
         let target = browser.call("Target.createTarget", json!({"url": "about:blank"}));
@@ -92,8 +92,8 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, params: Value) -> Value {
-        self.asked += 1;
-        let mut command = json!({"id": self.asked, "method": method, "params": params});
+        self.last_id += 1;
+        let mut command = json!({"id": self.last_id, "method": method, "params": params});
         if !self.session.is_empty() {
             command["sessionId"] = self.session.as_str().into();
         }
@@ -103,9 +103,9 @@ impl Browser {
         loop {
             let message = self
                 .messages
-                .recv_timeout(ANSWER)
+                .recv_timeout(RESPONSE_TIMEOUT)
                 .unwrap_or_else(|_| panic!("the browser did not answer {method}"));
-            if message["id"] == self.asked {
+            if message["id"] == self.last_id {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].clone();
             }
@@ -120,7 +120,7 @@ impl Browser {
             _ => false,
         };
         if bad {
-            self.complaints.push(event["params"].to_string());
+            self.errors.push(event["params"].to_string());
         }
     }
 
@@ -132,20 +132,20 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub fn until(&mut self, what: &str, deadline_s: u64, expression: &str) {
-        let begun = boot_ns();
+        let started = boot_ns();
         while self.value(expression) != true {
             assert!(
-                boot_ns() - begun < deadline_s * 1_000_000_000,
+                boot_ns() - started < deadline_s * 1_000_000_000,
                 "{what} did not come within {deadline_s} s; the page says:\n{}\n{:?}",
                 self.value("document.body.innerText").as_str().unwrap_or_default(),
-                self.complaints
+                self.errors
             );
             std::thread::sleep(POLL);
         }
     }
 
     /// The page as a person would see it, on a screen of that width, light or dark.
-    pub fn look(&mut self, width: u32, dark: bool) -> Vec<u8> {
+    pub fn screenshot(&mut self, width: u32, dark: bool) -> Vec<u8> {
         let metrics = json!({"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", metrics);
         let scheme = if dark { "dark" } else { "light" };

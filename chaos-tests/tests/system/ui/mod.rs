@@ -5,10 +5,10 @@
 mod browser;
 
 use browser::Browser;
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 
 /// Longest wait for anything the page should show.
-const PATIENCE_S: u64 = 60;
+const WAIT_LIMIT_S: u64 = 60;
 
 fn keep(name: &str, picture: &[u8]) {
     assert!(picture.len() > 10_000, "{name}: an empty picture");
@@ -24,7 +24,7 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
         matriarch_chaos::skipped!("no Chromium is installed, so the web page was not looked at");
         return;
     };
-    let mut cluster = TestCluster::grown(
+    let mut cluster = TestCluster::start(
         3,
         Options {
             sections: "proxy: {listen: '{ip}'}\n".to_owned(),
@@ -32,25 +32,25 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
         },
     )
     .await;
-    let (old, _) = cluster.await_leader_elsewhere(20).await;
-    cluster.await_whole(FORM_S).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    cluster.await_converged(STARTUP_S).await;
     let witness = cluster.others(old)[0];
     let (ip, port) = cluster.nodes[witness].rest_addr();
     let mut page = Browser::open(&program, &format!("http://{ip}:{port}/ui"));
     let primary = format!("node{}", old + 1);
     let headline = "document.getElementById('headline').textContent";
     let is = |name: &str| format!("{headline} === 'Healthy: {name} accepts writes.'");
-    page.until("the primary's name", PATIENCE_S, &is(&primary));
+    page.until("the primary's name", WAIT_LIMIT_S, &is(&primary));
     let streaming = "[...document.querySelectorAll('#members .state')].filter(e => e.textContent === 'streaming').length === 2";
-    page.until("two replicas that stream", PATIENCE_S, streaming);
+    page.until("two replicas that stream", WAIT_LIMIT_S, streaming);
     let usage = "[...document.querySelectorAll('#members .usage')].every(e => /connections\\n.* free/.test(e.textContent))";
-    page.until("connections and disk space", PATIENCE_S, usage);
+    page.until("connections and disk space", WAIT_LIMIT_S, usage);
     // The lines move: every member's has points, and more of them after a while.
     let lines = "[...document.querySelectorAll('svg.lag .line')].every(e => e.getAttribute('d').split('L').length > 8)";
-    page.until("three moving lines", PATIENCE_S, lines);
+    page.until("three moving lines", WAIT_LIMIT_S, lines);
     page.until(
         "why-nots",
-        PATIENCE_S,
+        WAIT_LIMIT_S,
         "document.querySelectorAll('#members .yes-no').length === 3",
     );
     for (name, width, dark) in [
@@ -58,27 +58,31 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
         ("healthy-dark.png", 1200, true),
         ("healthy-small.png", 390, false),
     ] {
-        keep(name, &page.look(width, dark));
+        keep(name, &page.screenshot(width, dark));
         let wide = page.value("document.documentElement.scrollWidth <= document.documentElement.clientWidth");
         assert_eq!(wide, true, "{name}: the page is wider than the screen");
     }
 
-    cluster.nodes[old].kill_whole();
+    cluster.nodes[old].kill_all();
     page.until(
         "another primary",
-        PATIENCE_S,
+        WAIT_LIMIT_S,
         &format!("/^Degraded: node. accepts writes/.test({headline}) && !{headline}.includes('{primary}')"),
     );
     page.until(
         "the lost member's row",
-        PATIENCE_S,
+        WAIT_LIMIT_S,
         &format!("document.querySelector('tr.absent th a').textContent === '{primary}'"),
     );
     let amber =
         "document.querySelector('.verdict.warn #conditions').textContent.includes('member-unreachable')";
-    page.until("the condition, in amber", PATIENCE_S, amber);
+    page.until("the condition, in amber", WAIT_LIMIT_S, amber);
     let newest = "Number(/epoch (\\d+)/.exec(document.querySelector('#history li.now').textContent)[1])";
-    page.until("the change in the history", PATIENCE_S, &format!("{newest} > 1"));
-    keep("failover.png", &page.look(1200, false));
-    assert!(page.complaints.is_empty(), "{:?}", page.complaints);
+    page.until(
+        "the change in the history",
+        WAIT_LIMIT_S,
+        &format!("{newest} > 1"),
+    );
+    keep("failover.png", &page.screenshot(1200, false));
+    assert!(page.errors.is_empty(), "{:?}", page.errors);
 }

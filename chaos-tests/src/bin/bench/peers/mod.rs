@@ -18,7 +18,7 @@ use system::System;
 /// Rows that flow before a fault.
 const ROWS_BEFORE: usize = 200;
 /// How long writes must flow again before a trial counts as healed.
-const CALM: Duration = Duration::from_secs(2);
+const SETTLE: Duration = Duration::from_secs(2);
 /// Patroni's lease is 30 s; what takes three times as long has failed.
 const DEADLINE_S: u64 = 120;
 
@@ -52,7 +52,7 @@ struct Cell {
 
 /// Measures every system and returns the table.
 pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<String, Error> {
-    let makers: [(&str, Option<Timings>, bool); 4] = [
+    let systems: [(&str, Option<Timings>, bool); 4] = [
         ("Patroni + etcd + HAProxy, defaults", Some(Timings::DEFAULT), true),
         ("the same at their minima", Some(Timings::LEAST), true),
         ("Matriarch + HAProxy", None, true),
@@ -60,7 +60,7 @@ pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<Str
     ];
     let mut programs = None;
     let mut columns: Vec<(&str, Vec<Cell>)> = Vec::new();
-    for (name, timings, balanced) in makers {
+    for (name, timings, balanced) in systems {
         if !name.contains(only) {
             continue;
         }
@@ -90,7 +90,7 @@ pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<Str
 }
 
 async fn one(system: &mut System, fault: Fault, cell: &mut Cell) -> Result<(), Error> {
-    let old = system.await_whole(DEADLINE_S).await?;
+    let old = system.await_converged(DEADLINE_S).await?;
     system.clear(old).await?;
     let client = system.client();
     let flows = async |rows: usize| {
@@ -109,14 +109,14 @@ async fn one(system: &mut System, fault: Fault, cell: &mut Cell) -> Result<(), E
         system::until("another primary", DEADLINE_S, moved).await?;
     }
     flows(1).await?;
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(SETTLE).await;
     flows(1).await?;
     let writes = client.stop().await;
     if matches!(fault, Fault::Node) {
         system.start(old)?;
     }
     let found = system.rows().await?;
-    let verdict = oracle::weigh(&found, &writes);
+    let verdict = oracle::check_rows(&found, &writes);
     cell.gaps_s.push(oracle::gap_s(&writes, since));
     cell.failed
         .push(writes.iter().filter(|write| !Write::is_acked(write)).count());

@@ -85,7 +85,7 @@ async fn cells(
             (Some(System::direct(patroni)?), add_client_addresses(testbed)?)
         }
         None => {
-            testbed.grow_with_stanza().await?;
+            testbed.start_with_stanza().await?;
             (None, Client::addresses(testbed))
         }
     };

@@ -6,9 +6,9 @@ use matriarch_chaos::chaos::netns::Netns;
 use matriarch_chaos::chaos::network::{self, CLIENTS};
 use matriarch_chaos::chaos::production::poll;
 use matriarch_chaos::chaos::testbed::Testbed;
-use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
-use matriarch_chaos::companions::Running;
+use matriarch_chaos::cluster::{chown_to_postgres, postgres_ids};
 use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::third_party::Running;
 use matriarch_chaos::{plain, processes, rest};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -114,8 +114,8 @@ fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), Error> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} {arguments:?}: {}", said.trim()).into())
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{program} {arguments:?}: {}", stderr.trim()).into())
 }
 
 impl Programs {
@@ -176,8 +176,8 @@ impl Patroni {
             let home = patroni.node_dir(i);
             std::fs::create_dir_all(home.join("socket")).map_err(failed)?;
             std::fs::write(home.join("patroni.yml"), patroni.file(i, timings, mode)).map_err(failed)?;
-            give_to_postgres(&home);
-            give_to_postgres(&home.join("socket"));
+            chown_to_postgres(&home);
+            chown_to_postgres(&home.join("socket"));
         }
         Ok(patroni)
     }

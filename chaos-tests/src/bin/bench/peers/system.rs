@@ -4,8 +4,8 @@ use super::patroni::{Patroni, Programs, Timings};
 use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
 use matriarch_chaos::chaos::Error;
-use matriarch_chaos::companions::{self, Running, program};
 use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::third_party::{self, Running, program};
 use matriarch_chaos::{Node, Options, TestCluster, Writer, processes, rest, writer};
 use nix::sys::signal::Signal;
 use std::collections::HashMap;
@@ -40,9 +40,9 @@ pub(super) async fn until(
     deadline_s: u64,
     condition: impl AsyncFn() -> bool,
 ) -> Result<(), Error> {
-    let begun = boot_ns();
+    let started = boot_ns();
     while !condition().await {
-        if boot_ns() - begun > deadline_s * 1_000_000_000 {
+        if boot_ns() - started > deadline_s * 1_000_000_000 {
             return Err(format!("waited {deadline_s} s in vain for {what}").into());
         }
         tokio::time::sleep(POLL).await;
@@ -64,14 +64,14 @@ impl System {
         let balancer = if balanced {
             let haproxy = program("haproxy").ok_or("HAProxy is needed")?;
             for node in &cluster.nodes {
-                let socket = companions::haproxy_socket(cluster.dir());
+                let socket = third_party::haproxy_socket(cluster.dir());
                 let section = format!("notify:\n  haproxy:\n    socket: {}\n", socket.display());
                 let text = std::fs::read_to_string(node.file()).map_err(|error| error.to_string())?;
                 std::fs::write(node.file(), text + &section).map_err(|error| error.to_string())?;
             }
             let text = include_str!("../../../../../configs/haproxy.cfg");
-            let nodes = companions::addresses(&cluster);
-            Some(companions::start_haproxy(&haproxy, cluster.dir(), &nodes, text))
+            let nodes = third_party::addresses(&cluster);
+            Some(third_party::start_haproxy(&haproxy, cluster.dir(), &nodes, text))
         } else {
             None
         };
@@ -92,7 +92,7 @@ impl System {
         }
         let haproxy = program("haproxy").ok_or("HAProxy is needed")?;
         let text = timings.haproxy();
-        let balancer = companions::start_haproxy(&haproxy, patroni.dir(), &patroni.nodes, &text);
+        let balancer = third_party::start_haproxy(&haproxy, patroni.dir(), &patroni.nodes, &text);
         let system = Self {
             balancer: Some(balancer),
             kind: Kind::Patroni(patroni),
@@ -113,15 +113,15 @@ impl System {
 
     /// Waits for a whole cluster in which a standby leads Raft; returns the primary and that standby.
     pub(super) async fn await_roles(&self) -> Result<(usize, usize), Error> {
-        let primary = self.await_whole(super::DEADLINE_S).await?;
+        let primary = self.await_converged(super::DEADLINE_S).await?;
         Ok(match &self.kind {
-            Kind::Ours(cluster) => cluster.await_leader_elsewhere(super::DEADLINE_S).await,
+            Kind::Ours(cluster) => cluster.await_separate_raft_leader(super::DEADLINE_S).await,
             Kind::Patroni(patroni) => (primary, patroni.etcd_leader(primary).await?),
         })
     }
 
     async fn prepare(self) -> Result<Self, Error> {
-        let primary = self.await_whole(super::DEADLINE_S).await?;
+        let primary = self.await_converged(super::DEADLINE_S).await?;
         let table = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
         self.run(primary, table).await?;
         Ok(self)
@@ -129,7 +129,7 @@ impl System {
 
     fn nodes(&self) -> Vec<Ipv4Addr> {
         match &self.kind {
-            Kind::Ours(cluster) => companions::addresses(cluster),
+            Kind::Ours(cluster) => third_party::addresses(cluster),
             Kind::Patroni(patroni) => patroni.nodes.clone(),
         }
     }
@@ -150,7 +150,10 @@ impl System {
     pub(super) fn client(&self) -> Writer {
         match &self.kind {
             Kind::Ours(cluster) if self.balancer.is_none() => Writer::start(cluster),
-            _ => Writer::start_through(Self::config(companions::front(self.nodes()[0]), BALANCER_PORT)),
+            _ => Writer::start_through(Self::config(
+                third_party::frontend_ip(self.nodes()[0]),
+                BALANCER_PORT,
+            )),
         }
     }
 
@@ -169,14 +172,14 @@ impl System {
     }
 
     /// Waits until there is a primary and two others stream, and the client's way leads there.
-    pub(super) async fn await_whole(&self, deadline_s: u64) -> Result<usize, Error> {
+    pub(super) async fn await_converged(&self, deadline_s: u64) -> Result<usize, Error> {
         until("one primary and two that stream", deadline_s, async || {
-            self.is_whole().await
+            self.is_converged().await
         })
         .await?;
         if self.balancer.is_some() {
-            let way = Self::config(companions::front(self.nodes()[0]), BALANCER_PORT);
-            let leads = async || query(&way, "SELECT 1").await.is_ok();
+            let balancer = Self::config(third_party::frontend_ip(self.nodes()[0]), BALANCER_PORT);
+            let leads = async || query(&balancer, "SELECT 1").await.is_ok();
             until("a way through HAProxy", deadline_s, leads).await?;
         }
         self.primary()
@@ -184,7 +187,7 @@ impl System {
             .ok_or_else(|| "the primary did not last".into())
     }
 
-    async fn is_whole(&self) -> bool {
+    async fn is_converged(&self) -> bool {
         let Some(primary) = self.primary().await else {
             return false;
         };
@@ -263,7 +266,7 @@ impl System {
     /// SIGKILL to every process of the node.
     pub(super) fn kill(&mut self, node: usize) {
         match &mut self.kind {
-            Kind::Ours(cluster) => cluster.nodes[node].kill_whole(),
+            Kind::Ours(cluster) => cluster.nodes[node].kill_all(),
             Kind::Patroni(patroni) => patroni.kill(node),
         }
     }

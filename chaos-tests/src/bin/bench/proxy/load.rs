@@ -108,20 +108,20 @@ impl Load {
             .map_err(|error| error.to_string())?;
         let used = cpu() - before;
         let text = String::from_utf8_lossy(&output.stdout);
-        let trouble = || {
-            let said = String::from_utf8_lossy(&output.stderr);
-            format!("{}, {}: {said}{text}", target.name, self.name())
+        let failure = || {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            format!("{}, {}: {stderr}{text}", target.name, self.name())
         };
         let value = |key: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(key))?;
             line.split_whitespace().next()?.parse::<f64>().ok()
         };
         if !output.status.success() {
-            return Err(trouble().into());
+            return Err(failure().into());
         }
         let steady = steady_tps(&String::from_utf8_lossy(&output.stderr));
-        let tps = steady.or_else(|| value("tps = ")).ok_or_else(trouble)?;
-        let done = value("number of transactions actually processed: ").ok_or_else(trouble)?;
+        let tps = steady.or_else(|| value("tps = ")).ok_or_else(failure)?;
+        let done = value("number of transactions actually processed: ").ok_or_else(failure)?;
         let (p50_us, p99_us) = latencies(logs.path());
         Ok(Some(Outcome {
             tps,

@@ -14,7 +14,7 @@ use matriarch_chaos::chaos::Error;
 use targets::{Site, Target};
 
 /// The part without pgbench, by name.
-const CROWD: &str = "crowd";
+const CONNECTIONS_PART: &str = "crowd";
 
 /// Of one run of pgbench.
 const SECONDS: usize = 1;
@@ -41,7 +41,7 @@ struct Row {
 
 /// Measures everything and returns the tables.
 pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
-    matriarch_chaos::crowd::raise_limit();
+    matriarch_chaos::connections::raise_fd_limit();
     if let Some(rounds) = extent.duel {
         let site = Site::open(extent.tls)?;
         let find = |name| site.targets.iter().find(|target| target.name == name);
@@ -51,10 +51,10 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
         return duel(extent, Load::all(extent.quick), [ours, peer], rounds);
     }
     let mut text = String::new();
-    if extent.only != CROWD {
+    if extent.only != CONNECTIONS_PART {
         text.push_str(&loads(extent)?);
     }
-    if !extent.tls && (extent.only.is_empty() || extent.only == CROWD) {
+    if !extent.tls && (extent.only.is_empty() || extent.only == CONNECTIONS_PART) {
         text.push_str(&connections::measure(extent.visits).await?);
     }
     Ok(text)
@@ -126,7 +126,7 @@ fn loads(extent: &Extent) -> Result<String, Error> {
         if extent.quick { " QUICK=1" } else { "" },
         if extent.tls { " TLS=1" } else { "" },
         throughput(&targets, &rows),
-        processor(&targets, &rows)
+        cpu_usage(&targets, &rows)
     );
     if let Some(table) = latency(&targets, &rows) {
         text.push_str(&format!(
@@ -172,7 +172,7 @@ fn throughput(targets: &[&Target], rows: &[Row]) -> String {
     text
 }
 
-fn processor(targets: &[&Target], rows: &[Row]) -> String {
+fn cpu_usage(targets: &[&Target], rows: &[Row]) -> String {
     let mut text = head("load", &targets[1..]);
     for row in rows {
         text.push_str(&format!("| {} ", row.load.name()));

@@ -2,10 +2,10 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
-use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::companions::{Running, program, start_pgbouncer};
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
-use matriarch_chaos::{certificate, crowd, plain, processes};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
+use matriarch_chaos::third_party::{Running, program, start_pgbouncer};
+use matriarch_chaos::{certificate, connections, plain, processes};
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -32,7 +32,7 @@ pub(super) struct Target {
     /// The process in between.
     pub(super) pid: Option<i32>,
     // What is dropped with it.
-    _proxy: Option<LoneProxy>,
+    _proxy: Option<StandaloneProxy>,
     _program: Option<Running>,
 }
 
@@ -48,7 +48,7 @@ impl Target {
         }
     }
 
-    fn through_proxy(mut self, proxy: LoneProxy) -> Self {
+    fn through_proxy(mut self, proxy: StandaloneProxy) -> Self {
         self.pid = Some(proxy.pid);
         self._proxy = Some(proxy);
         self
@@ -127,7 +127,7 @@ impl Site {
             &[&to[..], &["-i", "-q", "-s", SCALE, DATABASE]].concat(),
         );
         let mut targets = vec![Target::new("direct", at, POSTGRES_PORT)];
-        targets.extend(in_between(
+        targets.extend(start_proxies(
             dir.path(),
             at,
             (at, POSTGRES_PORT),
@@ -149,7 +149,7 @@ pub(super) fn directory() -> Result<tempfile::TempDir, Error> {
     let dir = dir.map_err(|error| error.to_string())?;
     let open = std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755));
     open.map_err(|error| error.to_string())?;
-    give_to_postgres(dir.path());
+    chown_to_postgres(dir.path());
     Ok(dir)
 }
 
@@ -157,7 +157,7 @@ pub(super) fn directory() -> Result<tempfile::TempDir, Error> {
 type Certificate = (PathBuf, PathBuf);
 
 /// Everything that may stand between a client and this server, with this certificate for clients that encrypt.
-pub(super) fn in_between(
+pub(super) fn start_proxies(
     dir: &Path,
     at: Ipv4Addr,
     server: (Ipv4Addr, u16),
@@ -174,8 +174,9 @@ pub(super) fn in_between(
         certificate: certificate.clone(),
         ..ProxySetup::new(at, 5_000, server)
     };
-    let mut targets = vec![Target::new("Matriarch", at, 5_000).through_proxy(LoneProxy::start(dir, &setup))];
-    let clients = crowd::room(usize::MAX) + 100;
+    let mut targets =
+        vec![Target::new("Matriarch", at, 5_000).through_proxy(StandaloneProxy::start(dir, &setup))];
+    let clients = connections::max_clients(usize::MAX) + 100;
     let haproxy = program("haproxy").ok_or("HAProxy is needed")?;
     let text = format!(
         "global\n  maxconn {clients}\ndefaults\n  mode tcp\n  timeout connect 4s\n  timeout client 60m\n  timeout server 60m\n\

@@ -18,15 +18,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 /// Every frame is late by at least this,
-const LATE_NS: u64 = 3_000_000;
+const MIN_DELAY_NS: u64 = 3_000_000;
 /// and by up to this more.
-const MORE_NS: u64 = 22_000_000;
+const JITTER_NS: u64 = 22_000_000;
 /// One frame of so many arrives twice.
-const TWICE: u64 = 100;
+const DUPLICATE_ONE_IN: u64 = 100;
 /// The largest frame, before it is cut into segments, and the header before it.
 const FRAME: usize = 1 << 17;
 /// Longest sleep between two looks at whether the cable is to be taken away.
-const LOOK_MS: u64 = 20;
+const POLL_MS: u64 = 20;
 
 /// Where the IPv4 source address is in a frame, after the virtio and Ethernet headers.
 const SOURCE: std::ops::Range<usize> = 36..40;
@@ -40,7 +40,7 @@ pub enum Delay {
 }
 
 /// The cable. Dropping it takes it away, and what is in it is lost.
-pub struct Cable {
+pub struct DelayedLink {
     counts: Arc<Counts>,
     over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -48,18 +48,19 @@ pub struct Cable {
 
 #[derive(Default)]
 struct Counts {
-    carried: AtomicU64,
-    overtook: AtomicU64,
-    twice: AtomicU64,
+    forwarded: AtomicU64,
+    reordered: AtomicU64,
+    duplicated: AtomicU64,
 }
 
-impl Cable {
+impl DelayedLink {
     /// Between these two devices of a network, which nothing else may connect.
     pub fn new(netns: &Netns, devices: [&str; 2], delay: Delay) -> Result<Self, Error> {
         let ends = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 netns.enter()?;
-                let open = |device| sys::frames(device).map_err(|why| format!("frames of {device}: {why}"));
+                let open =
+                    |device| sys::packet_socket(device).map_err(|why| format!("frames of {device}: {why}"));
                 Ok::<_, Error>([open(devices[0])?, open(devices[1])?])
             });
             thread.join().expect("the thread that opens the devices")
@@ -69,7 +70,7 @@ impl Cable {
                 .map_err(|why| format!("the cable's buffer: {why}"))?;
         }
         let (counts, over) = (Arc::<Counts>::default(), Arc::<AtomicBool>::default());
-        let carrier = Carrier {
+        let carrier = Forwarder {
             ends,
             rng: Rng::new(if let Delay::Random(seed) = delay { seed } else { 0 }),
             delay,
@@ -92,11 +93,16 @@ impl Cable {
 
     /// Frames carried, how many of them had overtaken another, and how many came twice.
     pub fn counts(&self) -> [u64; 3] {
-        [&self.counts.carried, &self.counts.overtook, &self.counts.twice].map(|n| n.load(Ordering::Relaxed))
+        [
+            &self.counts.forwarded,
+            &self.counts.reordered,
+            &self.counts.duplicated,
+        ]
+        .map(|n| n.load(Ordering::Relaxed))
     }
 }
 
-impl Drop for Cable {
+impl Drop for DelayedLink {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -108,7 +114,7 @@ impl Drop for Cable {
 /// A frame on its way: when it arrives, its number, the end it leaves by, its bytes.
 type Frame = (u64, u64, usize, Vec<u8>);
 
-struct Carrier {
+struct Forwarder {
     ends: [OwnedFd; 2],
     rng: Rng,
     delay: Delay,
@@ -119,7 +125,7 @@ struct Carrier {
     newest: [u64; 2],
 }
 
-impl Carrier {
+impl Forwarder {
     fn run(mut self, over: &AtomicBool) {
         if matches!(self.delay, Delay::From(..)) {
             // A network does not wait for the nodes' processors. Without the priority the delay only varies more.
@@ -128,30 +134,30 @@ impl Carrier {
         let mut buffer = vec![0; FRAME];
         while !over.load(Ordering::Relaxed) {
             let next = self.on_the_way.peek().map_or(u64::MAX, |Reverse(frame)| frame.0);
-            let wait_ms = (next.saturating_sub(boot_ns()).div_ceil(1_000_000)).min(LOOK_MS);
+            let wait_ms = (next.saturating_sub(boot_ns()).div_ceil(1_000_000)).min(POLL_MS);
             let wait = PollTimeout::from(u16::try_from(wait_ms).unwrap());
             let mut both = [0, 1].map(|end: usize| PollFd::new(self.ends[end].as_fd(), PollFlags::POLLIN));
             // An interrupted or failed look is made again.
             let _ = poll(&mut both, wait);
-            self.take_in(&mut buffer);
-            self.let_out();
+            self.receive(&mut buffer);
+            self.deliver();
         }
     }
 
-    fn take_in(&mut self, buffer: &mut [u8]) {
+    fn receive(&mut self, buffer: &mut [u8]) {
         for from in 0..2 {
             while let Ok(length) = read(&self.ends[from], buffer) {
-                let copies = if matches!(self.delay, Delay::Random(_)) && self.rng.one_in(TWICE) {
+                let copies = if matches!(self.delay, Delay::Random(_)) && self.rng.one_in(DUPLICATE_ONE_IN) {
                     2
                 } else {
                     1
                 };
-                self.counts.twice.fetch_add(copies - 1, Ordering::Relaxed);
+                self.counts.duplicated.fetch_add(copies - 1, Ordering::Relaxed);
                 for _ in 0..copies {
                     self.entered += 1;
                     let due = boot_ns()
                         + match &self.delay {
-                            Delay::Random(_) => LATE_NS + self.rng.below(MORE_NS),
+                            Delay::Random(_) => MIN_DELAY_NS + self.rng.below(JITTER_NS),
                             Delay::From(sources, ns)
                                 if sources.iter().any(|ip| ip.octets() == buffer[SOURCE]) =>
                             {
@@ -166,7 +172,7 @@ impl Carrier {
         }
     }
 
-    fn let_out(&mut self) {
+    fn deliver(&mut self) {
         while let Some(Reverse(frame)) = self.on_the_way.peek() {
             if frame.0 > boot_ns() {
                 return;
@@ -175,12 +181,12 @@ impl Carrier {
                 return;
             };
             if number < self.newest[to] {
-                self.counts.overtook.fetch_add(1, Ordering::Relaxed);
+                self.counts.reordered.fetch_add(1, Ordering::Relaxed);
             }
             self.newest[to] = self.newest[to].max(number);
             // A device that is gone, busy or too small for it: lost, as cables lose frames.
             let _ = write(&self.ends[to], &bytes);
-            self.counts.carried.fetch_add(1, Ordering::Relaxed);
+            self.counts.forwarded.fetch_add(1, Ordering::Relaxed);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Without real-time threads the lease was lost within seven seconds.
 const LOADED: Duration = Duration::from_secs(12);
-const PATIENCE_S: u64 = 120;
+const WAIT_LIMIT_S: u64 = 120;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
@@ -15,24 +15,24 @@ async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
         matriarch_chaos::skipped!("real-time priority is not permitted here");
         return;
     }
-    cpu_load::to_one_processor();
+    cpu_load::pin_to_one_cpu();
     let options = Options {
         synchronous_mode: Some("quorum"),
         services: true,
         ..Options::default()
     };
-    let cluster = TestCluster::grown(3, options).await;
+    let cluster = TestCluster::start(3, options).await;
     writer::prepare(&cluster).await;
-    let (primary, _) = cluster.await_leader_elsewhere(PATIENCE_S).await;
-    let epoch = cluster.told(primary, "/matriarch/epoch").await;
+    let (primary, _) = cluster.await_separate_raft_leader(WAIT_LIMIT_S).await;
+    let epoch = cluster.patroni_field(primary, "/matriarch/epoch").await;
     let pid = cluster.nodes[primary].postgres.postmaster_pid();
-    let burden = CpuLoad::begin(Load::Processes(40), &cluster, primary).await;
+    let background_load = CpuLoad::start(Load::Processes(40), &cluster, primary).await;
     let client = Writer::start(&cluster);
     tokio::time::sleep(LOADED).await;
-    client.await_flow(&cluster, 3, PATIENCE_S).await;
-    drop(burden);
+    client.await_writes(&cluster, 3, WAIT_LIMIT_S).await;
+    drop(background_load);
     assert_eq!(
-        cluster.told(primary, "/matriarch/epoch").await,
+        cluster.patroni_field(primary, "/matriarch/epoch").await,
         epoch,
         "primacy moved"
     );

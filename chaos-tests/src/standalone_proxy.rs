@@ -14,10 +14,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// What it says comes at once, or something is wrong.
-const ANSWER: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 /// The lease of a primary that nobody takes it from.
-const FOR_EVER_MS: u64 = 24 * 3_600_000;
+const LEASE_MS: u64 = 24 * 3_600_000;
 
 /// What a proxy is told of itself and of its only server.
 pub struct ProxySetup {
@@ -53,93 +53,100 @@ impl ProxySetup {
 }
 
 /// A proxy that runs. Dropping it ends it.
-pub struct LoneProxy {
+pub struct StandaloneProxy {
     /// Its process.
     pub pid: i32,
-    line: UnixStream,
-    tally: Arc<Mutex<Value>>,
+    socket: UnixStream,
+    status: Arc<Mutex<Value>>,
 }
 
-impl LoneProxy {
+impl StandaloneProxy {
     /// Starts one that is found in `dir` and waits until it listens.
-    pub fn start(dir: &Path, orders: &ProxySetup) -> Self {
+    pub fn start(dir: &Path, setup: &ProxySetup) -> Self {
         let started = Command::new(matriarch_binary())
             .args(["proxy", "--dir"])
             .arg(dir)
             .status()
             .expect("the proxy is started");
         assert!(started.success(), "the proxy cannot start in {}", dir.display());
-        let line = UnixStream::connect(dir.join("proxy.sock")).expect("the proxy is there");
-        line.set_read_timeout(Some(ANSWER)).expect("a deadline");
-        let mut reader = BufReader::new(line.try_clone().expect("a second handle"));
-        let greeting = hear(&mut reader).expect("the proxy greets");
+        let socket = UnixStream::connect(dir.join("proxy.sock")).expect("the proxy is there");
+        socket
+            .set_read_timeout(Some(RESPONSE_TIMEOUT))
+            .expect("a deadline");
+        let mut reader = BufReader::new(socket.try_clone().expect("a second handle"));
+        let greeting = receive(&mut reader).expect("the proxy greets");
         let pid = greeting["greeting"]["pid"]
             .as_i64()
             .and_then(|pid| i32::try_from(pid).ok());
         let mut proxy = Self {
             pid: pid.expect("the proxy says who it is"),
-            line,
-            tally: Arc::default(),
+            socket,
+            status: Arc::default(),
         };
-        proxy.instruct(orders);
+        proxy.configure(setup);
         loop {
-            let said = hear(&mut reader).expect("the proxy says whether it listens");
-            assert!(said.get("note").is_none(), "the proxy complains: {said}");
-            if said == "listening" {
+            let message = receive(&mut reader).expect("the proxy says whether it listens");
+            assert!(message.get("note").is_none(), "the proxy complains: {message}");
+            if message == "listening" {
                 break;
             }
         }
-        proxy.line.set_read_timeout(None).expect("no deadline");
-        let tally = proxy.tally.clone();
+        proxy.socket.set_read_timeout(None).expect("no deadline");
+        let status = proxy.status.clone();
         // Ends with the proxy.
         std::thread::spawn(move || {
-            while let Some(mut said) = hear(&mut reader) {
-                if let Some(counters) = said.get_mut("status") {
-                    *tally.lock().expect("nobody panics here") = counters.take();
+            while let Some(mut message) = receive(&mut reader) {
+                if let Some(counters) = message.get_mut("status") {
+                    *status.lock().expect("nobody panics here") = counters.take();
                 }
             }
         });
         proxy
     }
 
-    fn instruct(&mut self, orders: &ProxySetup) {
-        let ProxySetup { at, port, .. } = orders;
-        let asker =
+    fn configure(&mut self, setup: &ProxySetup) {
+        let ProxySetup { at, port, .. } = setup;
+        let login =
             json!({"username": "postgres", "superuser": "", "database": "postgres", "sslmode": "disable"});
-        let certificate = orders.certificate.as_ref();
+        let certificate = setup.certificate.as_ref();
         let certificate =
             certificate.map(|(file, key)| json!({"certfile": file, "keyfile": key, "password": null}));
-        let mut terms = json!({"options": {
+        let mut message = json!({"options": {
             "rw": format!("{at}:{port}"), "ro": format!("{at}:{}", port + 1), "hold_ms": 10_000,
-            "handshake_ms": orders.handshake_ms, "most": 100_000, "most_of_one": 0,
-            "proxy_protocol": false, "ro_on_primary": true, "asker": orders.is_movable.then_some(asker),
+            "handshake_ms": setup.handshake_ms, "most": 100_000, "most_of_one": 0,
+            "proxy_protocol": false, "ro_on_primary": true, "asker": setup.is_movable.then_some(login),
             "certificate": certificate, "balancers": [], "logins": 0, "allow_superusers": false,
             "allow_replication": false, "ignores_server_name": false, "move_sessions": MoveSessions::default(),
         }});
-        for (name, value) in orders.options.as_object().into_iter().flatten() {
-            terms["options"][name] = value.clone();
+        for (name, value) in setup.options.as_object().into_iter().flatten() {
+            message["options"][name] = value.clone();
         }
-        self.order(&terms);
-        self.lead(1, Some(orders.server), None);
+        self.request(&message);
+        self.set_primary(1, Some(setup.server), None);
     }
 
-    fn order(&mut self, order: &Value) {
-        writeln!(self.line, "{order}").expect("the proxy listens to its daemon");
+    fn request(&mut self, request: &Value) {
+        writeln!(self.socket, "{request}").expect("the proxy listens to its daemon");
     }
 
     /// Tells it where the primary of this epoch is, and who is about to be the primary while there is none.
-    pub fn lead(&mut self, epoch: u64, primary: Option<(Ipv4Addr, u16)>, next: Option<(Ipv4Addr, u16)>) {
+    pub fn set_primary(
+        &mut self,
+        epoch: u64,
+        primary: Option<(Ipv4Addr, u16)>,
+        next: Option<(Ipv4Addr, u16)>,
+    ) {
         let endpoint = |(host, port): (Ipv4Addr, u16)| json!({"host": host.to_string(), "port": port});
         let (primary, next) = (primary.map(endpoint), next.map(endpoint));
-        let until = matriarch_base::clock::boot_ns() / 1_000_000 + FOR_EVER_MS;
-        self.order(&json!({"lease": {"epoch": epoch, "until": until}}));
+        let until = matriarch_base::clock::boot_ns() / 1_000_000 + LEASE_MS;
+        self.request(&json!({"lease": {"epoch": epoch, "until": until}}));
         let all: Vec<_> = primary.iter().collect();
-        self.order(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all, "peers": []}}));
+        self.request(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all, "peers": []}}));
     }
 
     /// One of its counters, half a second old at most; zero before it was ever told.
     pub fn counter(&self, name: &str) -> u64 {
-        self.tally
+        self.status
             .lock()
             .expect("nobody panics here")
             .pointer(&format!("/{name}"))
@@ -149,13 +156,13 @@ impl LoneProxy {
 
     /// Waits until it has no more descriptors open than these.
     pub async fn await_descriptors(&self, most: usize, deadline_s: u64) {
-        let begun = matriarch_base::clock::boot_ns();
+        let started = matriarch_base::clock::boot_ns();
         while self.descriptors() > most {
-            let waited = matriarch_base::clock::boot_ns() - begun;
-            let there = self.descriptors();
+            let waited = matriarch_base::clock::boot_ns() - started;
+            let open = self.descriptors();
             assert!(
                 waited < deadline_s * 1_000_000_000,
-                "{there} descriptors are open, not {most}"
+                "{open} descriptors are open, not {most}"
             );
             tokio::time::sleep(POLL).await;
         }
@@ -167,14 +174,14 @@ impl LoneProxy {
     }
 }
 
-impl Drop for LoneProxy {
+impl Drop for StandaloneProxy {
     fn drop(&mut self) {
         processes::send(self.pid, Signal::SIGKILL);
         processes::wait_dead(self.pid);
     }
 }
 
-fn hear(reader: &mut BufReader<UnixStream>) -> Option<Value> {
+fn receive(reader: &mut BufReader<UnixStream>) -> Option<Value> {
     let mut text = String::new();
     match reader.read_line(&mut text) {
         Ok(length) if length > 0 => serde_json::from_str(&text).ok(),

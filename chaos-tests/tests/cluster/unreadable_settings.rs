@@ -1,11 +1,11 @@
 //! An error is never taken for a default: the step that needs the answer waits for it.
 
 use crate::RETURN_S;
-use matriarch_chaos::{FORM_S, Options, TestCluster, plain};
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parameters_that_cannot_be_read_are_not_replaced_by_defaults() {
-    let mut cluster = TestCluster::new(1, Options::calm());
+    let mut cluster = TestCluster::new(1, Options::long_lease());
     let data = cluster.nodes[0].data_dir();
     plain::initdb(&data);
     let (conf, included) = (data.join("postgresql.conf"), cluster.dir().join("included.conf"));
@@ -13,7 +13,7 @@ async fn parameters_that_cannot_be_read_are_not_replaced_by_defaults() {
     std::fs::write(&conf, format!("{text}include '{}'\n", included.display())).unwrap();
     cluster.nodes[0].start();
     cluster
-        .until("the missing file is reported", FORM_S, async || {
+        .until("the missing file is reported", STARTUP_S, async || {
             cluster.nodes[0].log().contains("included.conf")
         })
         .await;

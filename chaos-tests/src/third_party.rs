@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// How long a program may take to end when it is asked to.
-const END: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A program that ends with this value.
@@ -23,7 +23,7 @@ impl Drop for Running {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
         let mut waited = Duration::ZERO;
-        while waited < END {
+        while waited < STOP_TIMEOUT {
             if matches!(self.0.try_wait(), Ok(Some(_)) | Err(_)) {
                 return;
             }
@@ -49,7 +49,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
 }
 
 /// The address in front of nodes on loopback: the last but a few of their block.
-pub fn front(node: Ipv4Addr) -> Ipv4Addr {
+pub fn frontend_ip(node: Ipv4Addr) -> Ipv4Addr {
     let block = node.octets();
     Ipv4Addr::new(block[0], block[1], block[2], 100)
 }
@@ -65,7 +65,7 @@ pub fn start_haproxy(program: &Path, dir: &Path, nodes: &[Ipv4Addr], text: &str)
     let socket = haproxy_socket(dir).display().to_string();
     let text = text
         .replace("check port 8008", &format!("check port {REST_PORT}"))
-        .replace("bind *:", &format!("bind {}:", front(nodes[0])))
+        .replace("bind *:", &format!("bind {}:", frontend_ip(nodes[0])))
         .replace("/run/haproxy/admin.sock", &socket);
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, text).expect("the file of HAProxy is written");

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 0xd2, 0x16, 0x2f];
 /// AuthenticationOk.
-const WELCOME: &[u8] = b"R\0\0\0\x08\0\0\0\0";
+const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 const READY: &[u8] = b"Z\0\0\0\x05I";
 /// EmptyQueryResponse.
 const EMPTY: &[u8] = b"I\0\0\0\x04";
@@ -24,17 +24,17 @@ const PARAMETERS: [(&str, &str); 8] = [
 ];
 
 /// A sink that runs until it is dropped.
-pub struct Sink {
+pub struct StubServer {
     task: JoinHandle<()>,
 }
 
-impl Drop for Sink {
+impl Drop for StubServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Sink {
+impl StubServer {
     /// Listens here.
     pub async fn open(at: Ipv4Addr, port: u16) -> Self {
         let listener = TcpListener::bind((at, port))
@@ -76,7 +76,7 @@ async fn serve(mut stream: TcpStream, pid: u32) -> std::io::Result<()> {
 }
 
 fn greeting(pid: u32) -> Vec<u8> {
-    let mut text = WELCOME.to_vec();
+    let mut text = AUTHENTICATION_OK.to_vec();
     for (name, value) in PARAMETERS {
         let body = format!("{name}\0{value}\0");
         text.push(b'S');
@@ -97,11 +97,11 @@ pub async fn log_in(at: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
     let mut packet = u32::try_from(body.len() + 4).unwrap().to_be_bytes().to_vec();
     packet.extend(body);
     stream.write_all(&packet).await?;
-    let (mut said, mut bytes) = (Vec::new(), [0; 1024]);
-    while !said.ends_with(READY) {
+    let (mut received, mut bytes) = (Vec::new(), [0; 1024]);
+    while !received.ends_with(READY) {
         match stream.read(&mut bytes).await? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
-            length => said.extend(&bytes[..length]),
+            length => received.extend(&bytes[..length]),
         }
     }
     Ok(stream)

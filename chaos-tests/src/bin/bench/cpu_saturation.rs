@@ -19,13 +19,13 @@ const LOADS: [Load; 4] = [
 
 /// One line for each load, and what a killed node costs with it and without.
 pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, only: &str) -> String {
-    cpu_load::to_one_processor();
+    cpu_load::pin_to_one_cpu();
     let mut text = format!(
         "`make bench-calm` (one processor, synchronous_mode {mode}, ttl {ttl} s, {load_seconds} s for each load)\n\n\
          | load | changes of primary | longest write gap, s | rows/s | write gap when the primary's node is killed, s |\n\
          |---|---|---|---|---|\n"
     );
-    let mut cluster = TestCluster::grown(
+    let mut cluster = TestCluster::start(
         3,
         Options {
             ttl,
@@ -41,22 +41,22 @@ pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, onl
     let (quiet, _) = killed(&mut cluster, client).await;
     let _ = writeln!(text, "| none | | | | {quiet:.2} |");
     for load in LOADS.into_iter().filter(|load| load.name().contains(only)) {
-        let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
+        let (primary, _) = cluster.await_separate_raft_leader(HEAL_S).await;
         let before = epoch(&cluster, primary).await;
         // The client connects first, because a login under the load can take longer than the whole period.
         let client = Writer::start(&cluster);
-        client.await_flow(&cluster, 1, HEAL_S).await;
-        let burden = CpuLoad::begin(load, &cluster, primary).await;
+        client.await_writes(&cluster, 1, HEAL_S).await;
+        let background_load = CpuLoad::start(load, &cluster, primary).await;
         let since = boot_ns();
         tokio::time::sleep(Duration::from_secs(load_seconds)).await;
         let rate = client.acked_since(since) as f64 / load_seconds as f64;
         // Without a commit after the period, a stall at its end would not show as a gap.
-        client.await_flow(&cluster, 1, HEAL_S).await;
+        client.await_writes(&cluster, 1, HEAL_S).await;
         let until = boot_ns();
         let now = cluster.await_primary(HEAL_S, |_| true).await;
         let changes = epoch(&cluster, now).await.saturating_sub(before);
         let (gap, mut writes) = killed(&mut cluster, client).await;
-        drop(burden);
+        drop(background_load);
         writes.retain(|write| write.ended <= until);
         let row = format!(
             "| {} | {changes} | {:.2} | {rate:.1} | {gap:.2} |",
@@ -65,24 +65,24 @@ pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, onl
         );
         eprintln!("{row}");
         let _ = writeln!(text, "{row}");
-        cluster.await_whole(HEAL_S).await;
+        cluster.await_converged(HEAL_S).await;
     }
     text
 }
 
 async fn epoch(cluster: &TestCluster, node: usize) -> u64 {
-    let told = cluster.nodes[node].rest.explain("/epoch").await;
-    told.and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
+    let value = cluster.nodes[node].rest.explain("/epoch").await;
+    value.and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
 }
 
 /// Kills the primary's node with everything on it, and starts it again when writes flow. Returns the gap and all of the client's writes.
 async fn killed(cluster: &mut TestCluster, client: Writer) -> (f64, Vec<Write>) {
-    let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
-    client.await_flow(cluster, 20, HEAL_S).await;
-    cpu_load::to_other_processors(&cluster.nodes[primary]);
+    let (primary, _) = cluster.await_separate_raft_leader(HEAL_S).await;
+    client.await_writes(cluster, 20, HEAL_S).await;
+    cpu_load::move_to_other_cpus(&cluster.nodes[primary]);
     let since = boot_ns();
-    cluster.nodes[primary].kill_whole();
-    client.await_flow(cluster, 5, HEAL_S).await;
+    cluster.nodes[primary].kill_all();
+    client.await_writes(cluster, 5, HEAL_S).await;
     let writes = client.stop().await;
     cluster.nodes[primary].start();
     (longest_gap_after(&writes, since), writes)
