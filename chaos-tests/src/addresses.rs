@@ -9,7 +9,7 @@ pub const PEER_PORT: u16 = 12222;
 pub const REST_PORT: u16 = 18008;
 /// PostgreSQL port of every node.
 pub const POSTGRES_PORT: u16 = 15432;
-/// Whoever listens here on the last address of a block owns the block.
+/// The process that listens on this port at the last address of a block owns the block.
 const LOCK_PORT: u16 = 12221;
 
 /// A block `127.a.b.0/24`, held for as long as this value lives.
@@ -20,14 +20,14 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Takes a block nobody uses. Binding the lock port decides between runs that choose the same one.
+    /// Reserves an unused block. Binding the lock port decides between runs that choose the same one.
     pub fn take(nodes: usize) -> Self {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
         for _ in 0..2_000 {
             let seed = std::process::id()
                 .wrapping_mul(37)
                 .wrapping_add(COUNTER.fetch_add(1, Ordering::Relaxed));
-            // 127.0.b.x is left to people.
+            // 127.0.b.x is left for manual use.
             let a = u8::try_from(1 + seed / 250 % 254).unwrap();
             let b = u8::try_from(seed % 250).unwrap();
             let Ok(lock) = TcpListener::bind((Ipv4Addr::new(127, a, b, 254), LOCK_PORT)) else {

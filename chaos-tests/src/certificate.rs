@@ -1,10 +1,10 @@
-//! A certificate for each server of a cluster, signed by itself.
+//! Self-signed certificates for the servers of a cluster.
 
 use crate::cluster::{TestCluster, chown_to_postgres};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Parameters of a server that has one.
+/// The server parameters that enable TLS with such a certificate.
 pub const PARAMETERS: [&str; 3] = [
     "ssl: 'on'",
     "ssl_cert_file: '{dir}/server.crt'",
@@ -18,7 +18,7 @@ pub fn install(cluster: &TestCluster) {
     }
 }
 
-/// The certificate and its key, in this directory.
+/// Writes a certificate and its key to this directory, and returns their paths.
 pub fn write(dir: &Path, names: [String; 2]) -> (PathBuf, PathBuf) {
     let generated = rcgen::generate_simple_self_signed(names).expect("a certificate");
     let write = |name: &str, text: String| {

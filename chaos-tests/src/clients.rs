@@ -1,4 +1,4 @@
-//! The usual clients of a test, and the verdict on what they were told.
+//! The standard clients of a test, and the verification of their writes.
 
 use crate::oracle::{self, Verdict};
 use crate::writer::{self, Write};
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 /// The pause after each commit. At full speed, one client and its standbys would occupy a CPU.
 const PACE: Duration = Duration::from_millis(5);
-/// Rows acknowledged before a fault and after it, so that "writes flow" means something.
+/// The number of acknowledged rows that shows that writes succeed, before a fault and after it.
 pub const MIN_WRITES: usize = 30;
 
-/// Ten times what a failover by an ended lease may take (ttl + 0.3 s, ttl being 6 s at most).
+/// Ten times what a failover by lease expiry may take (ttl + 0.3 s, ttl being 6 s at most).
 pub const FAILOVER_S: u64 = 63;
 
 /// The clients of a test.
@@ -22,7 +22,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Clients whose rows flow already.
+    /// Starts the clients, and waits until their writes succeed.
     pub async fn start(cluster: &TestCluster) -> Self {
         writer::prepare(cluster).await;
         let clients = Self {
@@ -33,12 +33,12 @@ impl Clients {
         clients
     }
 
-    /// Waits until writes flow again.
+    /// Waits until writes succeed again.
     pub async fn await_writes(&self, cluster: &TestCluster) {
         self.writer.await_writes(cluster, MIN_WRITES, FAILOVER_S).await;
     }
 
-    /// Sends the clients home and asks the oracle.
+    /// Stops the clients, and checks their writes against the primary. Also returns the writes of `writer`.
     pub async fn verify(self, cluster: &TestCluster) -> (Verdict, Vec<Write>) {
         let mut writes = self.writer.stop().await;
         let own = writes.clone();

@@ -1,4 +1,4 @@
-//! A whole cluster in a temporary directory, and waiting for it with a deadline that explains itself.
+//! A test cluster in a temporary directory, and waits that print diagnostics when they time out.
 
 use crate::addresses::Addresses;
 use crate::disk::Disk;
@@ -16,19 +16,18 @@ use std::time::Duration;
 const POLL_MS: (u64, u64) = (25, 250);
 /// The beginning of the panic after a wait has expired. CI retries such a failure, so a guarantee must be checked by an assertion.
 pub const TIMED_OUT: &str = "timed out after";
-/// How long the processes of a cluster may take to end at its end.
+/// Time limit for the processes of a cluster to exit when it is dropped.
 const TEARDOWN_S: u64 = 10;
-/// How long the founding of a cluster may take, and a copy of its data: a disk that is busy with other work can take a
-/// minute for what takes three seconds else.
+/// Time limit for a bootstrap or a clone. On a busy disk, these can take a minute instead of three seconds.
 pub const STARTUP_S: u64 = 180;
-/// How long a node that is there may take to answer.
+/// Time limit for a running node to respond.
 const RESPONSE_S: u64 = 20;
 
-/// A cluster of nodes. Dropping it ends and removes everything.
+/// A cluster of nodes. Dropping it stops and removes everything.
 pub struct TestCluster {
     /// Its nodes, in the order of their addresses.
     pub nodes: Vec<Node>,
-    /// What it was made with.
+    /// The options that it was created with.
     pub options: Options,
     /// The nodes' disks, where they have their own.
     pub disks: Vec<Disk>,
@@ -38,7 +37,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Lays out directories and node files; nothing runs yet.
+    /// Creates directories and node files; nothing runs yet.
     pub fn new(count: usize, options: Options) -> Self {
         let addresses = Addresses::take(count);
         let scope = format!("cluster-{}", addresses.label());
@@ -48,7 +47,7 @@ impl TestCluster {
         cluster
     }
 
-    /// The same at given addresses, each node in the home that is made for its empty directory.
+    /// The same at given addresses. `host` gets each node's index and empty directory, and returns where the node runs.
     pub fn with_hosts(
         scope: &str,
         ips: &[Ipv4Addr],
@@ -112,12 +111,12 @@ impl TestCluster {
         }
     }
 
-    /// Three nodes with default options, started together, with one primary and two streaming replicas.
+    /// Starts three nodes with default options, and waits until they have converged.
     pub async fn start_default() -> Self {
         Self::start(3, Options::default()).await
     }
 
-    /// A cluster that has formed: one primary, everybody else streams.
+    /// Starts a cluster, and waits until it has [converged](Self::await_converged).
     pub async fn start(count: usize, options: Options) -> Self {
         let mut cluster = Self::new(count, options);
         cluster.nodes.iter_mut().for_each(Node::start);
@@ -125,7 +124,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Two of three nodes begin with an empty database, because a person says that the third has none.
+    /// Bootstraps two of three nodes, as an operator does who confirms that the third has no data.
     pub async fn bootstrap_without(&self, absent: usize) {
         let (ip, port) = self.nodes[absent].peer_addr();
         let (node, hint) = (
@@ -169,13 +168,13 @@ impl TestCluster {
         self.dir.path()
     }
 
-    /// Waits until `condition` holds. On the deadline it says what it waited for and shows every node.
+    /// Waits until `condition` holds. On timeout, panics with `what` and the diagnostics of every node.
     pub async fn until(&self, what: &str, deadline_s: u64, condition: impl AsyncFn() -> bool) {
         self.find(what, deadline_s, async || condition().await.then_some(()))
             .await;
     }
 
-    /// Waits until `probe` finds something, and answers what it found: a second look might find something else.
+    /// Polls until `probe` returns a value, and returns that value: a second call might return another.
     pub async fn find<T>(&self, what: &str, deadline_s: u64, probe: impl AsyncFn() -> Option<T>) -> T {
         match poll(deadline_s, probe).await {
             Some(found) => found,
@@ -236,16 +235,16 @@ impl TestCluster {
         assert_eq!(code, 0, "{output}");
     }
 
-    /// A value of `GET /patroni` of a node that is there: one that is busy for a moment is asked again.
+    /// A field of a running node's `GET /patroni`, by JSON pointer. Retries while the node is busy.
     pub async fn patroni_field(&self, node: usize, pointer: &str) -> String {
-        let what = format!("{} tells {pointer}", self.nodes[node].name);
+        let what = format!("{} reports {pointer}", self.nodes[node].name);
         self.find(&what, RESPONSE_S, async || {
             self.nodes[node].rest.patroni(pointer).await
         })
         .await
     }
 
-    /// What a node answers to a GET that accepts nothing older than the question: `/cluster`, `/config`, `/history`.
+    /// The body of an uncached GET of `/cluster`, `/config` or `/history`. Retries until it succeeds.
     pub async fn get_latest(&self, node: usize, path: &str) -> String {
         let what = format!("{} answers GET {path}", self.nodes[node].name);
         let probe = async || match self.nodes[node].rest.get_latest(path).await {
@@ -255,7 +254,7 @@ impl TestCluster {
         self.find(&what, RESPONSE_S, probe).await
     }
 
-    /// The one node that says it is primary, if it is one.
+    /// The node that reports being primary, if there is exactly one.
     pub async fn primary(&self) -> Option<usize> {
         let mut found = None;
         for (i, node) in self.nodes.iter().enumerate() {
@@ -323,8 +322,8 @@ impl TestCluster {
         assert_eq!(status, 200, "{text}\n{}", self.diagnostics().await);
     }
 
-    /// Waits until there is one primary, every other node that holds data streams on the same timeline, and as many vote as
-    /// can.
+    /// Waits until there is one primary, all other data nodes stream on its timeline, and the set of voters is complete. Returns the
+    /// primary.
     pub async fn await_converged(&self, deadline_s: u64) -> usize {
         self.find(
             "one primary, all others streaming and voting",
@@ -334,13 +333,12 @@ impl TestCluster {
         .await
     }
 
-    /// Whether there is one primary, everybody else streams on its timeline, and as many vote as can.
+    /// Whether the cluster has [converged](Self::await_converged).
     pub async fn is_converged(&self) -> bool {
         self.converged_primary().await.is_some()
     }
 
-    /// The primary, if everybody else streams on its timeline and any one of three may be lost: a node that was not there
-    /// when the group was formed votes a little later than it streams.
+    /// The primary, if the cluster has converged. The voters matter because a node that joins late streams before it votes.
     async fn converged_primary(&self) -> Option<usize> {
         let primary = self.primary().await?;
         let timeline = self.nodes[primary].rest.patroni("/timeline").await?;
@@ -391,7 +389,7 @@ impl TestCluster {
         .await;
     }
 
-    /// Has a node write so many files of its log, each with a row of the new table `filler`.
+    /// Writes this many WAL segments on a node, each with a row of the new table `filler`.
     pub async fn fill_wal(&self, node: usize, files: usize) {
         let sql = async |statement: &str| self.nodes[node].postgres.sql(statement).await.unwrap();
         sql("CREATE TABLE filler (id int)").await;
@@ -401,7 +399,7 @@ impl TestCluster {
         }
     }
 
-    /// The node where the Raft group is led, as any node says.
+    /// The Raft leader, according to the first node that knows one.
     pub async fn raft_leader(&self) -> Option<usize> {
         for node in &self.nodes {
             let Some(leader) = node.rest.explain("/raft/leader").await else {
@@ -415,9 +413,9 @@ impl TestCluster {
         None
     }
 
-    /// Waits until the cluster is whole and the Raft leader sits beside another node than the primary.
+    /// Waits until the cluster has converged and the primary is not the Raft leader. Returns the primary and the leader.
     pub async fn await_separate_raft_leader(&self, deadline_s: u64) -> (usize, usize) {
-        self.find("the Raft leader away from the primary", deadline_s, async || {
+        self.find("a Raft leader other than the primary", deadline_s, async || {
             let (primary, leader) = (self.converged_primary().await?, self.raft_leader().await?);
             let standbys_needed = self.nodes[primary].rest.explain("/sync/quorums/0/count").await;
             (leader != primary && standbys_needed.as_deref() != Some("0")).then_some((primary, leader))
@@ -435,7 +433,7 @@ impl TestCluster {
         (0..self.nodes.len()).filter(|i| *i != node).collect()
     }
 
-    /// Everything one wants to read when a test has failed.
+    /// The state, processes and last log lines of every node, for a failure message.
     pub async fn diagnostics(&self) -> String {
         let mut text = String::new();
         for node in &self.nodes {
@@ -515,14 +513,14 @@ impl Drop for TestCluster {
     }
 }
 
-/// As root, PostgreSQL's programs run as the owner of the directory: the user postgres.
+/// If running as root, makes the user postgres the owner: PostgreSQL's binaries run as the owner of the directory.
 pub fn chown_to_postgres(path: &Path) {
     if let Some((uid, gid)) = postgres_ids() {
         chown(path, Some(uid), Some(gid)).expect("the directory is given to the user postgres");
     }
 }
 
-/// The user that PostgreSQL's programs must become, when this program is root.
+/// The user that PostgreSQL's binaries must become, when this program is root.
 pub fn postgres_ids() -> Option<(Uid, Gid)> {
     if !Uid::effective().is_root() {
         return None;

@@ -1,4 +1,4 @@
-//! Many connections to one port: sessions that rest, sessions that come and go, and strangers that are no clients at all.
+//! Opens many connections to one port: idle sessions, short sessions, and connections that violate the protocol.
 
 use crate::stub_server::log_in;
 use matriarch_base::clock::boot_ns;
@@ -8,29 +8,29 @@ use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Two for each client in the program in between, and two here.
+/// Each client needs two in the proxy, and two here.
 const DESCRIPTORS: u64 = 65_536;
-/// Connections that are opened side by side.
+/// The number of connections that are opened concurrently.
 const CONCURRENCY: usize = 64;
 /// Queries of which the median is taken.
 const QUERIES: usize = 500;
 const QUERY: &[u8] = b"Q\0\0\0\x0bSELECT\0";
 const TERMINATE: &[u8] = b"X\0\0\0\x04";
 
-/// As many descriptors as are permitted; programs that are started inherit it.
+/// Raises the file descriptor limit as far as permitted; child processes inherit it.
 pub fn raise_fd_limit() {
     let hard = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard);
     let _ = setrlimit(Resource::RLIMIT_NOFILE, DESCRIPTORS, DESCRIPTORS.max(hard))
         .or_else(|_| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
 }
 
-/// As many clients as descriptors allow, at most so many.
+/// The number of clients that the file descriptor limit allows, up to `wanted`.
 pub fn max_clients(wanted: usize) -> usize {
     let soft = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
     wanted.min((usize::try_from(soft).unwrap_or(usize::MAX) - 500) / 2)
 }
 
-/// So many sessions that rest.
+/// Opens `count` idle sessions.
 ///
 /// # Errors
 /// One could not log in.
@@ -46,7 +46,7 @@ pub async fn open_idle(at: Ipv4Addr, port: u16, count: usize) -> io::Result<Vec<
     Ok(streams)
 }
 
-/// At least so many sessions that come, ask one thing and go; some side by side. How many there were.
+/// Runs at least `count` sessions with one query each, some concurrently. Returns their number.
 ///
 /// # Errors
 /// One was not served.
@@ -76,7 +76,7 @@ async fn short_session(at: Ipv4Addr, port: u16) -> io::Result<()> {
     Ok(())
 }
 
-/// So many that are no clients: every other one begins to shake hands and says no more, the others talk about something else.
+/// Opens `count` invalid connections: half of them stall in the handshake, and the others send HTTP.
 ///
 /// # Errors
 /// One could not even connect.

@@ -1,4 +1,4 @@
-//! Work that saturates the processors beside a cluster, or in it.
+//! Loads that saturate the CPUs, inside or outside PostgreSQL.
 
 use crate::{Node, TestCluster, processes};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -10,40 +10,38 @@ use tokio::task::JoinSet;
 
 const LOGIN_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A second's work for one processor, more or less. The series stands in the select list: there it is counted row by row,
-/// in FROM it would be written to a temporary file first, and the disk would be the burden.
+/// About a second of CPU time. The series is in the select list, because in FROM it would be written to a temporary file and load the
+/// disk instead.
 const QUERY: &str = "SELECT count(*) FROM (SELECT generate_series(1, 5000000)) AS numbers";
 
-/// Keeps this program, and what it starts from now on, to one processor: a load saturates it whatever machine this is, and
-/// the others are free for those who look after the machine.
+/// Pins this process and its future children to one CPU, so that a load saturates it on any machine and leaves the others free.
 pub fn pin_to_one_cpu() {
-    let allowed = sched_getaffinity(Pid::from_raw(0)).expect("the processors allowed here are told");
+    let allowed = sched_getaffinity(Pid::from_raw(0)).expect("the CPU affinity can be read");
     let last = (0..CpuSet::count()).rfind(|cpu| allowed.is_set(*cpu).unwrap_or(false));
     let mut one = CpuSet::new();
-    one.set(last.expect("one processor is allowed"))
+    one.set(last.expect("one CPU is allowed"))
         .expect("it is in the set");
     let threads = std::fs::read_dir("/proc/self/task").expect("/proc shows this program's threads");
     for thread in threads.flatten() {
         if let Some(id) = thread.file_name().to_str().and_then(|id| id.parse().ok()) {
-            // One that just ended needs no processor.
+            // The thread may have exited.
             let _ = sched_setaffinity(Pid::from_raw(id), &one);
         }
     }
 }
 
-/// Moves a node to the processors that `pin_to_one_cpu` left free, as if it were a machine of its own: hundreds of processes
-/// take a second of processor time to die, which a lost machine does not take from the others. What the others are connected to
-/// dies first.
+/// Moves a node to the CPUs that `pin_to_one_cpu` left free, as if it were a separate machine: killing hundreds of processes takes a
+/// second of CPU time, which a real crash does not take from other nodes. WAL senders get priority, so that they exit first.
 pub fn move_to_other_cpus(node: &Node) {
     let mut others = CpuSet::new();
-    let busy = sched_getaffinity(Pid::from_raw(0)).expect("the processors allowed here are told");
+    let busy = sched_getaffinity(Pid::from_raw(0)).expect("the CPU affinity can be read");
     for cpu in 0..CpuSet::count() {
         if !busy.is_set(cpu).unwrap_or(true) {
             others.set(cpu).expect("it is in the set");
         }
     }
     for process in processes::of(&node.dir) {
-        // With one processor there are no others, and who has just ended needs none.
+        // This fails if there is only one CPU, or if the process has exited.
         let _ = sched_setaffinity(Pid::from_raw(process.pid), &others);
         if process.title().contains("walsender") {
             let pid = process.pid.to_string();
@@ -53,18 +51,18 @@ pub fn move_to_other_cpus(node: &Node) {
     }
 }
 
-/// What keeps the processors busy.
+/// What keeps the CPUs busy.
 #[derive(Clone, Copy, Debug)]
 pub enum Load {
     /// Clients whose queries compute for a second each.
     Queries(usize),
-    /// So many processes that have nothing to do with the cluster, and one that writes to its disk: a session of its own, as
-    /// anybody's who logs in. In the client's session they would starve the client, and it is the cluster that is measured.
+    /// This many unrelated busy processes, and one that writes to the cluster's disk. They run in a separate session, because in the
+    /// client's they would starve the client instead of the cluster.
     Processes(usize),
 }
 
 impl Load {
-    /// What it is, for a table.
+    /// A label for tables.
     pub fn name(self) -> String {
         match self {
             Self::Queries(count) => format!("{count} busy queries"),
@@ -73,14 +71,14 @@ impl Load {
     }
 }
 
-/// The load itself; it ends with this value.
+/// A running load. Dropping it stops it.
 pub struct CpuLoad {
     _clients: JoinSet<()>,
     session: Option<Child>,
 }
 
 impl CpuLoad {
-    /// Begins it; queries go to `primary`.
+    /// Starts the load; queries go to `primary`.
     pub async fn start(load: Load, cluster: &TestCluster, primary: usize) -> Self {
         let mut clients = JoinSet::new();
         let mut session = None;
@@ -127,7 +125,7 @@ impl Drop for CpuLoad {
     fn drop(&mut self) {
         if let Some(leader) = &mut self.session {
             let group = i32::try_from(leader.id()).expect("a process number fits");
-            // Whoever has ended already needs no signal.
+            // The processes may have exited already.
             let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
             let _ = leader.wait();
         }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 const BALLAST: &str = "ballast";
 
-/// Why such disks cannot be made here, or nothing.
+/// Why such disks cannot be created on this machine, if so.
 pub fn unavailable() -> Option<String> {
     if !nix::unistd::Uid::effective().is_root() {
         return Some("small disks need root".to_owned());
@@ -23,7 +23,7 @@ pub fn unavailable() -> Option<String> {
     }
 }
 
-/// The mounted disk; dropping it takes it away.
+/// A mounted disk. Dropping it unmounts and deletes it.
 #[derive(Debug)]
 pub struct Disk {
     at: PathBuf,
@@ -40,7 +40,7 @@ impl Drop for Stall<'_> {
 }
 
 impl Disk {
-    /// Makes and mounts one of so many MiB.
+    /// Creates and mounts a disk of `mib` MiB.
     pub fn create(image: PathBuf, at: PathBuf, mib: u64) -> Self {
         std::fs::create_dir_all(&at).expect("the mount point is made");
         let file = std::fs::File::create(&image).expect("the image is made");
@@ -51,8 +51,7 @@ impl Disk {
         Self { at, image }
     }
 
-    /// Takes all room that is left, to the last block. Fails when a block is left: a fault that does not happen proves
-    /// nothing.
+    /// Allocates all free space, and asserts that the disk is full.
     pub fn fill(&self) {
         let ballast = text(&self.at.join(BALLAST));
         // What is freed meanwhile is taken too; the last piece is as small as a block.
@@ -76,7 +75,7 @@ impl Disk {
         );
     }
 
-    /// Ends `fill`.
+    /// Frees the space that `fill` took.
     pub fn free(&self) {
         std::fs::remove_file(self.at.join(BALLAST)).expect("the ballast is removed");
     }
@@ -95,7 +94,7 @@ impl Disk {
 
     /// Makes every further write fail with EIO.
     pub fn fail(&self) {
-        let root = std::fs::File::open(&self.at).expect("the disk is there");
+        let root = std::fs::File::open(&self.at).expect("the disk is mounted");
         crate::sys::cut_power(&root).expect("the file system is shut down");
     }
 
@@ -132,7 +131,7 @@ impl Disk {
 
     /// Bytes left for PostgreSQL.
     pub fn available_bytes(&self) -> u64 {
-        let stat = nix::sys::statvfs::statvfs(&self.at).expect("the disk is there");
+        let stat = nix::sys::statvfs::statvfs(&self.at).expect("the disk is mounted");
         stat.blocks_available() * stat.fragment_size()
     }
 }

@@ -1,4 +1,4 @@
-//! A whole machine that stands still: every process of a node in one control group, frozen and thawed at once.
+//! Simulates a paused machine: freezes and thaws all processes of a node at once, with a control group.
 
 use crate::processes;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::Duration;
 /// How long the kernel may take to freeze or thaw.
 const DEADLINE_S: u64 = 10;
 
-/// A control group; dropping it lets everything go.
+/// A control group. Dropping it thaws and releases its processes.
 pub struct Freezer {
     dir: PathBuf,
     root: PathBuf,
@@ -28,7 +28,7 @@ impl Freezer {
         freezer.dir.join("cgroup.freeze").exists().then_some(freezer)
     }
 
-    /// Takes in what has been started meanwhile by a process outside.
+    /// Adds the node's processes that are not in the group yet.
     pub fn add_processes(&self, node_dir: &Path) {
         let inside = self.pids();
         for process in processes::of(node_dir) {
@@ -44,13 +44,13 @@ impl Freezer {
         text.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
-    /// Everything stands still when this returns.
+    /// Freezes the group, and waits until it is frozen.
     pub fn freeze(&self) {
         assert!(!self.pids().is_empty(), "nothing was to be frozen");
         self.set("1");
     }
 
-    /// Everything goes on when this returns; the moment before it did.
+    /// Thaws the group, and waits until it runs. Returns the time just before the thaw.
     pub fn thaw(&self) -> u64 {
         let at = matriarch_base::clock::boot_ns();
         self.set("0");

@@ -1,12 +1,12 @@
-//! The judge: whole clusters of real daemons and real PostgreSQL, faults that prove they happened, and an oracle.
+//! The test harness: clusters of real daemons and real PostgreSQL, verified fault injection, and an oracle.
 //!
 //! ```text
 //!   tests/cluster/*        bin/bench
 //!        \________________/
 //!                |
-//!              Cluster ------------- until(what, deadline, condition)
+//!            TestCluster ----------- until(what, deadline, condition)
 //!           /    |    \
-//!        Node   Node   Node       start, kill, freeze, wipe; every fault waits for its witness
+//!        Node   Node   Node       start, kill, freeze, wipe; every fault is verified
 //!          |      |      |
 //!        daemon, guard, PostgreSQL           Writer (goes where writes are accepted)
 //!                                            PinnedWriter (stays with one node whatever happens)
@@ -19,7 +19,7 @@
 //! - A cluster has its own temporary directory and its own `127.a.b.x` addresses, so runs may overlap. Dropping it, also in
 //!   a panic, ends every process that works in that directory or names it in its arguments, and removes it.
 //! - A fault returns only when `/proc` shows that it happened.
-//! - A write that failed after it was sent is *unknown*: the oracle demands nothing of it. An acknowledged one must exist
+//! - A write that failed after it was sent is *unknown*: the oracle accepts either result. An acknowledged one must exist
 //!   exactly once. All times are this machine's boot-time clock, so the clients' times can be compared.
 //! - Nothing here looks into the daemon: it is driven through its command line, its REST port, its log and signals.
 //!

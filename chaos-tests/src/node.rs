@@ -1,4 +1,4 @@
-//! One node of a cluster: its daemon, with its files, its log and its end.
+//! One node of a cluster: its daemon, files and log.
 
 use crate::addresses::{PEER_PORT, REST_PORT};
 use crate::generated;
@@ -21,9 +21,9 @@ const PANICKED: &str = " panicked at ";
 /// The time limit of a command, which may run a whole procedure.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How a daemon is started where its node does not live on this machine's own network.
+/// Starts a node's processes in another environment, such as a network namespace.
 pub trait NodeHost: Send + Sync {
-    /// Words that go before the daemon's command line.
+    /// The prefix of the daemon's command line.
     fn prefix(&self) -> Vec<String>;
     /// The daemon's binary.
     fn binary(&self) -> PathBuf {
@@ -35,11 +35,11 @@ pub trait NodeHost: Send + Sync {
 
 /// A node: directory, addresses, and its daemon while that runs.
 pub struct Node {
-    /// Member name as its file says.
+    /// Its member name.
     pub name: String,
     /// Where it listens.
     pub ip: Ipv4Addr,
-    /// Everything it owns.
+    /// The directory with all its files.
     pub dir: PathBuf,
     /// Its REST API.
     pub rest: RestApi,
@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    /// Starts the daemon, and PgBouncer if the node has one; the logs go on in the same files.
+    /// Starts the daemon, and PgBouncer if the node has one. Their logs are appended to.
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "{} is started twice", self.name);
         self.start_pgbouncer();
@@ -218,7 +218,7 @@ impl Node {
         (self.ip, REST_PORT)
     }
 
-    /// How the daemon ended, if it has.
+    /// The daemon's exit status, if it has exited.
     pub fn exit(&mut self) -> Option<ExitStatus> {
         let status = self
             .daemon
@@ -244,7 +244,7 @@ impl Node {
         status.unwrap_or_else(|_| panic!("{} did not exit:\n{}", self.name, self.log_tail(40)))
     }
 
-    /// Asks the daemon to end (SIGTERM), which stops PostgreSQL too; `exit` tells when it has.
+    /// Sends SIGTERM to the daemon, which stops PostgreSQL too. Does not wait; see `await_exit`.
     pub fn terminate(&self) {
         processes::send(self.daemon_pid(), Signal::SIGTERM);
     }
@@ -295,11 +295,7 @@ impl Node {
     /// Kills every process of the node as one crash.
     pub fn kill_all(&mut self) {
         let killed = processes::kill_all_of(&self.dir);
-        assert!(
-            killed > 0,
-            "{} was to be killed whole and had no process",
-            self.name
-        );
+        assert!(killed > 0, "{} was to be killed and had no process", self.name);
         self.reap();
     }
 
@@ -324,12 +320,12 @@ impl Node {
         }
     }
 
-    /// Whether a daemon was started here and not yet found ended.
+    /// Whether a daemon was started and has not been reaped.
     pub fn has_daemon(&self) -> bool {
         self.daemon.is_some()
     }
 
-    /// Takes note that the daemon was killed.
+    /// Reaps a killed daemon.
     pub fn reap(&mut self) {
         if let Some(mut child) = self.daemon.take() {
             self.record_exit(child.wait().expect("a killed daemon can be waited for"));
@@ -347,7 +343,7 @@ impl Node {
         self.log().get(length..).unwrap_or_default().to_owned()
     }
 
-    /// The end of its log, without what a lonely standby and a client that tries again say many times a second.
+    /// The last lines of its log, without the repetitive messages of disconnected standbys and retrying clients.
     pub fn log_tail(&self, lines: usize) -> String {
         let noise = [
             "waiting for WAL",
@@ -369,7 +365,7 @@ impl Node {
     }
 }
 
-/// Runs a command as an operator does: its exit code, and all that it says.
+/// Runs a `matriarch` command, and returns its exit code and combined output.
 pub async fn matriarch(words: &[&str]) -> (i32, String) {
     let mut command = tokio::process::Command::new(matriarch_binary());
     let output = command.args(words).kill_on_drop(true).output().await.unwrap();

@@ -28,7 +28,7 @@ pub struct Options {
     pub only_witness_votes: bool,
     /// `synchronous_mode`, where the file names one.
     pub synchronous_mode: Option<&'static str>,
-    /// Every node's data lies on a disk of its own with so many MiB; needs root.
+    /// Puts each node's data on a separate disk of this many MiB; needs root.
     pub disk_mib: Option<u64>,
     /// More lines of `bootstrap.dcs`, such as `primary_hang_timeout: 2`.
     pub dcs: Vec<String>,
@@ -40,22 +40,21 @@ pub struct Options {
     pub postgresql: String,
     /// Where clients and partners come from, as pg_hba.conf writes it.
     pub network: &'static str,
-    /// A client that needs no password: in a run with many connections its arithmetic would be most of the load.
+    /// A client address that needs no password: with many connections, SCRAM would be most of the load.
     pub trusted: Option<&'static str>,
     /// `max_connections` of every server.
     pub max_connections: u32,
     /// More server parameters, a line each; `{dir}` is the node's directory.
     pub parameters: Vec<&'static str>,
-    /// The same for what is one for the whole cluster.
+    /// The same for cluster-wide parameters.
     pub shared_parameters: Vec<&'static str>,
     /// `use_slots`.
     pub use_slots: bool,
-    /// Words before the daemon's command line, such as `setpriv`; in a testbed.
+    /// A prefix for the daemon's command line, such as `setpriv`; in a testbed.
     pub prefix: Vec<&'static str>,
     /// PostgreSQL listens on every address of its node, not on the node's own alone.
     pub listen_on_all: bool,
-    /// Daemons are started as systemd starts them, each as the first process of a session: the kernel shares out processors by
-    /// session.
+    /// Daemons are started as systemd starts them, each as the first process of a session: the kernel shares out CPUs by session.
     pub services: bool,
 }
 
@@ -88,7 +87,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// For tests in which nothing but what they do may move primacy: a lease that a busy machine does not miss.
+    /// A lease that does not expire on a busy machine, for tests that must have no spurious failover.
     pub fn long_lease() -> Self {
         Self {
             ttl: 6.0,
@@ -96,7 +95,7 @@ impl Options {
         }
     }
 
-    /// The same where commits wait for standbys: a primary may be silent for a second without any fault.
+    /// The same with synchronous replication. It tolerates a primary that is unresponsive for a second.
     pub fn synchronous(mode: &'static str) -> Self {
         Self {
             synchronous_mode: Some(mode),
@@ -105,7 +104,7 @@ impl Options {
         }
     }
 
-    /// Servers that keep no more than a file or two of the log that nobody asked them to keep.
+    /// The same with servers that retain only one or two WAL segments, unless a slot needs more.
     pub fn low_wal_retention() -> Self {
         Self {
             parameters: vec!["max_wal_size: 32MB", "min_wal_size: 32MB"],
@@ -114,7 +113,7 @@ impl Options {
         }
     }
 
-    /// The same with programs that have those of other major versions beside them.
+    /// Uses binaries that are installed side by side with other major versions.
     #[must_use]
     pub fn upgradable(mut self) -> Self {
         let programs = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
@@ -175,7 +174,7 @@ impl NodeFileInputs<'_> {
             .iter()
             .map(|ip| format!("'{ip}:{PEER_PORT}'"))
             .collect();
-        // Orders come from this machine, unless the clients are on another one.
+        // Requests come from this machine, unless the clients are on another one.
         let allowlist = match self.options.network {
             LOOPBACK => String::new(),
             network => format!("  allowlist: ['{network}']\n"),

@@ -1,4 +1,4 @@
-//! What must be true of the rows afterwards, whatever happened meanwhile.
+//! Checks the rows in the database against the writes that the clients recorded.
 
 use crate::cluster::TestCluster;
 use crate::writer::{Outcome, Write};
@@ -18,12 +18,12 @@ pub struct Verdict {
     pub repeated: Vec<(i32, i64)>,
     /// Lost rows although a row sent after their acknowledgement, on the same timeline, exists. Never allowed.
     pub holes: Vec<Write>,
-    /// Two servers accepted writes at once: the row of the older timeline, the first row of the younger. Never allowed.
+    /// Two servers accepted writes at once: the row of the older timeline, the first row of the newer. Never allowed.
     pub overlaps: Vec<(Write, Write)>,
 }
 
 impl Verdict {
-    /// Fails when something is wrong that no mode allows.
+    /// Asserts what every mode guarantees: no duplicates, no holes, and never two writers.
     pub fn assert_consistent(&self) {
         assert!(
             self.acked > 0,
@@ -46,7 +46,7 @@ impl Verdict {
         );
     }
 
-    /// Fails also when an acknowledged row is gone.
+    /// Also asserts that no acknowledged row is lost.
     pub fn assert_nothing_lost(&self) {
         self.assert_consistent();
         assert!(
@@ -58,7 +58,7 @@ impl Verdict {
     }
 }
 
-/// Replaces the timelines, which each major version counts anew, with the order in which the primaries first acknowledged a commit.
+/// Replaces the timelines, which restart with each major version, by the order in which the primaries first acknowledged a commit.
 pub fn number_primaries(writes: &mut [Write]) {
     writes.sort_by_key(|write| write.ended);
     let mut numbers = HashMap::new();
@@ -76,7 +76,7 @@ fn head<T: Clone>(all: &[T]) -> Vec<T> {
     all.iter().take(3).cloned().collect()
 }
 
-/// Reads the rows on a node and judges what the clients were told.
+/// Reads the rows on a node, and checks them against the clients' writes.
 pub async fn verify(cluster: &TestCluster, node: usize, writes: &[Write]) -> Verdict {
     let text = cluster.nodes[node]
         .postgres
@@ -100,7 +100,7 @@ pub async fn verify(cluster: &TestCluster, node: usize, writes: &[Write]) -> Ver
     check_rows(&found, writes)
 }
 
-/// Judges the rows that were found against what the clients were told.
+/// Checks these rows against the clients' writes.
 pub fn check_rows(found: &HashMap<(i32, i64), u32>, writes: &[Write]) -> Verdict {
     let acked: Vec<&Write> = writes.iter().filter(|write| write.is_acked()).collect();
     let exists = |write: &Write| found.contains_key(&(write.writer, write.seq));
@@ -139,8 +139,8 @@ fn timeline(write: &Write) -> i32 {
     }
 }
 
-/// Rows acknowledged on an older timeline after the first acknowledgement on a younger one, and timelines with two
-/// writers. A row sent before that acknowledgement may be answered a little later without having been committed later.
+/// Rows acknowledged on an older timeline after the first acknowledgement on a newer one, and timelines with two writers. A row sent
+/// before that acknowledgement may be answered a little later without having been committed later.
 fn overlaps(acked: &[&Write]) -> Vec<(Write, Write)> {
     let mut firsts: BTreeMap<i32, &Write> = BTreeMap::new();
     for write in acked {

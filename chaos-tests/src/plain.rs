@@ -1,4 +1,4 @@
-//! PostgreSQL without Matriarch: for measuring floors and for playing the operator who starts a server by hand.
+//! PostgreSQL without Matriarch, for baselines and for servers that an operator starts manually.
 
 use crate::cluster::postgres_ids;
 use crate::node_file::PASSWORD;
@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Directory of PostgreSQL's programs: `PG_BIN`, else the newest of the usual places.
+/// Directory of PostgreSQL's binaries: `PG_BIN`, else the newest of the usual places.
 pub fn bin_dir() -> PathBuf {
     if let Some(dir) = std::env::var_os("PG_BIN") {
         return PathBuf::from(dir);
@@ -35,7 +35,7 @@ pub fn bin_dir() -> PathBuf {
     found.into_iter().max().expect("PostgreSQL is installed").1
 }
 
-/// The major version of those programs.
+/// The major version of those binaries.
 pub fn major() -> u32 {
     let output = run("postgres", &["--version"]);
     let number = output
@@ -68,7 +68,7 @@ pub fn newer_major() -> Option<u32> {
     Some(new)
 }
 
-/// Whether a pgBackRest is installed that supports those programs; if not, the test is reported as skipped.
+/// Whether a pgBackRest is installed that supports those binaries; if not, the test is reported as skipped.
 pub fn has_pgbackrest() -> bool {
     let output = Command::new("pgbackrest")
         .arg("version")
@@ -93,7 +93,7 @@ pub fn has_pgbackrest() -> bool {
     minor >= Some(needed)
 }
 
-/// Runs one of PostgreSQL's programs to its end as the right user, and fails with its output.
+/// Runs a PostgreSQL binary as the right user, and returns its output. Panics if it fails.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     try_run(program, arguments).unwrap_or_else(|text| panic!("{program} {arguments:?} failed: {text}"))
 }
@@ -135,7 +135,7 @@ pub fn run_in(bin: &Path, program: &str, arguments: &[&str], dir: &Path) -> Resu
     }
 }
 
-/// Makes an empty database cluster that nobody has heard of.
+/// Creates an empty database cluster, unrelated to any other.
 pub fn initdb(data_dir: &Path) {
     let dir = data_dir.display().to_string();
     run(

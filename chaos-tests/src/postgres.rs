@@ -1,4 +1,4 @@
-//! The PostgreSQL of one node: its processes, what is done to them, and SQL.
+//! The PostgreSQL server of one node: its processes, faults, and SQL access.
 
 use crate::addresses::POSTGRES_PORT;
 use crate::node_file::PASSWORD;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio_postgres::NoTls;
 
-/// An SQL statement of the harness itself takes no longer: ten times what the largest takes.
+/// Time limit for a statement of the harness: ten times what the slowest takes.
 const SQL_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A server, whether it runs or not.
@@ -23,7 +23,7 @@ impl Postgres {
         Self { ip, data_dir }
     }
 
-    /// Every living PostgreSQL process of the data directory, the postmaster included.
+    /// Every live PostgreSQL process of the data directory, the postmaster included.
     pub fn processes(&self) -> Vec<Process> {
         let works_there = |process: &Process| process.cwd.as_ref() == Some(&self.data_dir);
         let all = processes::of(&self.data_dir).into_iter();
@@ -46,7 +46,7 @@ impl Postgres {
             .map(|process| process.pid)
     }
 
-    /// Kills the postmaster alone; its children are left to whoever cares.
+    /// Kills only the postmaster, and leaves its children running.
     pub fn kill_postmaster(&self) {
         processes::kill_now(self.postmaster_pid().expect("a postmaster runs"));
     }
@@ -54,7 +54,7 @@ impl Postgres {
     /// Stops every process with SIGSTOP: connections are made, and nothing is answered.
     pub fn freeze(&self) -> Vec<i32> {
         let postmaster = self.postmaster_pid().expect("a postmaster runs");
-        // The parent first: it could replace a child that stands still.
+        // The parent first: it could replace a stopped child.
         processes::freeze(postmaster);
         let mut frozen = vec![postmaster];
         for process in self.processes() {
@@ -67,12 +67,12 @@ impl Postgres {
         frozen
     }
 
-    /// Freezes the WAL receiver: from now on this standby has nothing of what the primary writes.
+    /// Freezes the WAL receiver, so that this standby receives no more WAL. Returns its process id.
     pub fn freeze_receiver(&self) -> i32 {
         let is_receiver = |process: &Process| process.title().contains("walreceiver");
         let deadline = matriarch_base::clock::boot_ns() + 10_000_000_000;
         loop {
-            // One that is on its way out, because it was told of another primary, is followed by the next.
+            // A receiver may be exiting because the primary has changed; wait for the next one.
             if let Some(receiver) = self.processes().into_iter().find(is_receiver) {
                 processes::send(receiver.pid, Signal::SIGSTOP);
                 if processes::await_stopped(receiver.pid) {
@@ -88,14 +88,13 @@ impl Postgres {
         }
     }
 
-    /// Lets a frozen WAL receiver go, but without what lay in its socket meanwhile: it ends before it reads on.
+    /// Terminates a frozen WAL receiver before it can read the data in its socket.
     pub fn discard_receiver(&self, pid: i32) {
         processes::send(pid, Signal::SIGTERM);
         processes::send(pid, Signal::SIGCONT);
     }
 
-    /// Has the standby ask for a slot that is not there: what the primary writes from now on does not reach it. Lasts until
-    /// its daemon writes its configuration again.
+    /// Stops replication to this standby by configuring a slot that does not exist. Lasts until its daemon rewrites the configuration.
     pub async fn cut_stream(&self) {
         for statement in [
             "ALTER SYSTEM SET primary_slot_name = 'of_nobody'",

@@ -1,4 +1,4 @@
-//! Finding the processes of a directory in `/proc`, and signalling them with proof.
+//! Finds the processes of a directory in `/proc`, signals them, and verifies the effect.
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How long a signal may take to show its effect: a process in the middle of a disk write ends late.
 const SIGNAL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A living process.
+/// A live process.
 #[derive(Clone, Debug)]
 pub struct Process {
     /// Its id.
@@ -85,25 +85,25 @@ pub fn is_alive(pid: i32) -> bool {
     living_thread(pid).is_some()
 }
 
-/// Where `/proc` shows a thread of the process that lives. The first one may be dead long before the last, which holds the
-/// process's locks and ports until then.
+/// The `/proc` directory of a live thread of the process. The main thread may exit long before the last one, which holds the process's
+/// locks and ports until then.
 fn living_thread(pid: i32) -> Option<PathBuf> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     let mut threads = threads.filter_map(|thread| Some(thread.ok()?.path()));
     threads.find(|thread| stat(thread).is_some_and(|(state, _)| !matches!(state, 'Z' | 'X')))
 }
 
-/// SIGKILL, and wait until it is dead. Fails when it was not alive: a fault that hits nothing proves nothing.
+/// Sends SIGKILL, and waits until the process is dead. Panics if it was not alive, because the fault would have had no effect.
 pub fn kill_now(pid: i32) {
     assert!(is_alive(pid), "process {pid} was to be killed and is not alive");
     send(pid, Signal::SIGKILL);
     wait_for(pid, "die of SIGKILL", || !is_alive(pid));
 }
 
-/// SIGSTOP, and wait until it stands still.
+/// Sends SIGSTOP, and waits until the process is stopped.
 pub fn freeze(pid: i32) {
     send(pid, Signal::SIGSTOP);
-    wait_for(pid, "stand still", || {
+    wait_for(pid, "stop", || {
         state_and_parent(pid).is_some_and(|(state, _)| state == 'T')
     });
 }
@@ -113,15 +113,15 @@ pub fn wait_dead(pid: i32) {
     wait_for(pid, "die of SIGKILL", || !is_alive(pid));
 }
 
-/// Waits until a process that was sent SIGSTOP stands still; false when it has died instead.
+/// Waits until a process that was sent SIGSTOP is stopped; false if it has died instead.
 pub fn await_stopped(pid: i32) -> bool {
-    wait_for(pid, "stand still", || {
+    wait_for(pid, "stop", || {
         !is_alive(pid) || state_and_parent(pid).is_some_and(|(state, _)| state == 'T')
     });
     is_alive(pid)
 }
 
-/// SIGCONT, and wait until it runs again.
+/// Sends SIGCONT, and waits until the process runs again.
 pub fn thaw(pid: i32) {
     send(pid, Signal::SIGCONT);
     wait_for(pid, "run again", || {
@@ -129,11 +129,11 @@ pub fn thaw(pid: i32) {
     });
 }
 
-/// Kills every process of a directory as one crash: all stand still before the first one dies, so that none has time
-/// to take leave of the others. Returns how many there were.
+/// Kills every process of a directory as one crash: all are stopped first, so that none can react to the death of another. Returns
+/// their number.
 pub fn kill_all_of(dir: &Path) -> usize {
     let mut killed = 0;
-    // A process may have been forked while the list was read: look again until the directory is quiet.
+    // A process may have been forked while the list was read, so repeat until none is left.
     loop {
         let found = of(dir);
         if found.is_empty() {
@@ -177,19 +177,19 @@ fn state_and_parent(pid: i32) -> Option<(char, i32)> {
 
 fn stat(of: &Path) -> Option<(char, i32)> {
     let stat = std::fs::read_to_string(of.join("stat")).ok()?;
-    // The program's name stands in parentheses and may hold anything; what follows the last one is regular.
+    // The command name is in parentheses and may contain anything; the fields after it are regular.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     Some((fields.next()?.chars().next()?, fields.next()?.parse().ok()?))
 }
 
-/// Memory and processor time of one process.
+/// Memory and CPU time of one process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     /// Resident memory in KiB.
     pub resident_kib: u64,
     /// Resident memory that belongs to no file, in KiB.
     pub anonymous_kib: u64,
-    /// Processor time of all threads so far, in nanoseconds.
+    /// CPU time of all threads so far, in nanoseconds.
     pub cpu_ns: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Asking a node over REST, with a deadline.
+//! A client for a node's REST API, with timeouts.
 
 use crate::addresses::REST_PORT;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -14,9 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// A daemon that does not answer within this time counts as one that does not answer.
+/// Time limit for an ordinary GET.
 const DEADLINE: Duration = Duration::from_secs(1);
-/// Longer than any answer to an order may take.
+/// Time limit for all other requests.
 const SEND_DEADLINE: Duration = Duration::from_secs(60);
 
 /// What a client needs for an API with TLS and a password.
@@ -71,7 +71,7 @@ impl RestApi {
         self.endpoint().get(path).await
     }
 
-    /// The same, and nothing older than this question.
+    /// The same with `Cache-Control: no-cache`, so that the response is not stale.
     pub async fn get_latest(&self, path: &str) -> Option<(u16, String)> {
         self.endpoint().get_latest(path).await
     }
@@ -81,7 +81,7 @@ impl RestApi {
         self.endpoint().send(method, path, body).await
     }
 
-    /// Sends an order with a JSON body: status and body of the answer.
+    /// Like [`Self::send`], but panics if there is no response.
     pub async fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let answer = self.send(method, path, body).await;
         answer.unwrap_or_else(|why| panic!("{} does not answer {method} {path}: {why}", self.node))
@@ -97,7 +97,7 @@ impl RestApi {
         serde_json::from_value(self.get_json("/status").await?.get("conditions")?.clone()).ok()
     }
 
-    /// Who votes in the group as this node knows it: Raft ids by member name.
+    /// The voters according to this node: Raft ids by member name.
     pub async fn voters(&self) -> Option<BTreeMap<String, String>> {
         let known = self.get_json("/members").await?;
         let votes = |member: &&Value| matches!(member["vote"].as_str(), Some("voter" | "leader"));
@@ -142,12 +142,12 @@ pub async fn get(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
     Endpoint::plain(ip, port).get(path).await
 }
 
-/// The same, and nothing older than this question, whichever node a change went through.
+/// The same with `Cache-Control: no-cache`, so that the response includes changes made through any node.
 pub async fn get_latest(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
     Endpoint::plain(ip, port).get_latest(path).await
 }
 
-/// Status and body of a request that changes something, which may take its time; or why there is no answer.
+/// Sends a request that may take long, and returns the status and body of the response.
 pub async fn send(
     ip: Ipv4Addr,
     port: u16,
@@ -158,7 +158,7 @@ pub async fn send(
     Endpoint::plain(ip, port).send(method, path, body).await
 }
 
-/// Why a node did not answer.
+/// Why a request got no response.
 pub type RequestError = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone, Copy)]

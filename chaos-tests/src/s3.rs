@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 /// The secret key, which must appear in no log.
 pub const SECRET_KEY: &str = "s3-secret-key-of-the-test";
 
-/// The running server. Dropping it ends it.
+/// The running server. Dropping it stops it.
 pub struct S3Server {
     child: Child,
     port: u16,

@@ -1,4 +1,4 @@
-//! The built-in proxy's process alone: a test says to it what a daemon would, so that what it costs can be seen without a cluster.
+//! Runs the built-in proxy without a cluster. The test sends the control messages in place of a daemon.
 
 use crate::node::matriarch_binary;
 use crate::processes;
@@ -13,13 +13,13 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// What it says comes at once, or something is wrong.
+/// Time limit for a control message from the proxy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
-/// The lease of a primary that nobody takes it from.
+/// A lease that outlasts any test.
 const LEASE_MS: u64 = 24 * 3_600_000;
 
-/// What a proxy is told of itself and of its only server.
+/// The configuration of a proxy with one server.
 pub struct ProxySetup {
     /// Where it listens.
     pub at: Ipv4Addr,
@@ -31,14 +31,14 @@ pub struct ProxySetup {
     pub is_movable: bool,
     /// The certificate that encrypted clients see, and its key; without it TLS is declined.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// How long a client may take for its first words.
+    /// The timeout for a client's handshake.
     pub handshake_ms: u64,
     /// More fields of the proxy's options, as a JSON object; they replace the defaults.
     pub options: Value,
 }
 
 impl ProxySetup {
-    /// Clients have a minute for their first words, and sessions stay where they are.
+    /// A configuration with a handshake timeout of one minute, in which sessions are not moved.
     pub fn new(at: Ipv4Addr, port: u16, server: (Ipv4Addr, u16)) -> Self {
         Self {
             at,
@@ -52,7 +52,7 @@ impl ProxySetup {
     }
 }
 
-/// A proxy that runs. Dropping it ends it.
+/// A running proxy. Dropping it kills it.
 pub struct StandaloneProxy {
     /// Its process.
     pub pid: i32,
@@ -61,7 +61,7 @@ pub struct StandaloneProxy {
 }
 
 impl StandaloneProxy {
-    /// Starts one that is found in `dir` and waits until it listens.
+    /// Starts a proxy with its control socket in `dir`, and waits until it listens.
     pub fn start(dir: &Path, setup: &ProxySetup) -> Self {
         let started = Command::new(matriarch_binary())
             .args(["proxy", "--dir"])
@@ -69,7 +69,7 @@ impl StandaloneProxy {
             .status()
             .expect("the proxy is started");
         assert!(started.success(), "the proxy cannot start in {}", dir.display());
-        let socket = UnixStream::connect(dir.join("proxy.sock")).expect("the proxy is there");
+        let socket = UnixStream::connect(dir.join("proxy.sock")).expect("the proxy's socket is open");
         socket
             .set_read_timeout(Some(RESPONSE_TIMEOUT))
             .expect("a deadline");
@@ -79,13 +79,13 @@ impl StandaloneProxy {
             .as_i64()
             .and_then(|pid| i32::try_from(pid).ok());
         let mut proxy = Self {
-            pid: pid.expect("the proxy says who it is"),
+            pid: pid.expect("the proxy reports its pid"),
             socket,
             status: Arc::default(),
         };
         proxy.configure(setup);
         loop {
-            let message = receive(&mut reader).expect("the proxy says whether it listens");
+            let message = receive(&mut reader).expect("the proxy reports whether it listens");
             assert!(message.get("note").is_none(), "the proxy complains: {message}");
             if message == "listening" {
                 break;
@@ -97,7 +97,7 @@ impl StandaloneProxy {
         std::thread::spawn(move || {
             while let Some(mut message) = receive(&mut reader) {
                 if let Some(counters) = message.get_mut("status") {
-                    *status.lock().expect("nobody panics here") = counters.take();
+                    *status.lock().expect("the lock is not poisoned") = counters.take();
                 }
             }
         });
@@ -129,7 +129,7 @@ impl StandaloneProxy {
         writeln!(self.socket, "{request}").expect("the proxy listens to its daemon");
     }
 
-    /// Tells it where the primary of this epoch is, and who is about to be the primary while there is none.
+    /// Announces the primary of this epoch or, while there is none, the next one.
     pub fn set_primary(
         &mut self,
         epoch: u64,
@@ -144,17 +144,17 @@ impl StandaloneProxy {
         self.request(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all, "peers": []}}));
     }
 
-    /// One of its counters, half a second old at most; zero before it was ever told.
+    /// One of its counters, at most half a second old; zero before the first report.
     pub fn counter(&self, name: &str) -> u64 {
         self.status
             .lock()
-            .expect("nobody panics here")
+            .expect("the lock is not poisoned")
             .pointer(&format!("/{name}"))
             .and_then(Value::as_u64)
             .unwrap_or_default()
     }
 
-    /// Waits until it has no more descriptors open than these.
+    /// Waits until it has at most `most` open file descriptors.
     pub async fn await_descriptors(&self, most: usize, deadline_s: u64) {
         let started = matriarch_base::clock::boot_ns();
         while self.descriptors() > most {

@@ -1,4 +1,4 @@
-//! A server that speaks enough of PostgreSQL's protocol to be connected to by thousands, and does nothing.
+//! A stub that implements enough of PostgreSQL's protocol to accept thousands of sessions, and executes nothing.
 
 use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -11,7 +11,7 @@ const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 const READY: &[u8] = b"Z\0\0\0\x05I";
 /// EmptyQueryResponse.
 const EMPTY: &[u8] = b"I\0\0\0\x04";
-/// What a server says of itself at the start, as far as poolers want to know it.
+/// The ParameterStatus values that poolers need at startup.
 const PARAMETERS: [(&str, &str); 8] = [
     ("server_version", "15.0"),
     ("server_encoding", "UTF8"),
@@ -23,7 +23,7 @@ const PARAMETERS: [(&str, &str); 8] = [
     ("standard_conforming_strings", "on"),
 ];
 
-/// A sink that runs until it is dropped.
+/// A stub server that runs until it is dropped.
 pub struct StubServer {
     task: JoinHandle<()>,
 }
@@ -35,7 +35,7 @@ impl Drop for StubServer {
 }
 
 impl StubServer {
-    /// Listens here.
+    /// Listens at this address.
     pub async fn open(at: Ipv4Addr, port: u16) -> Self {
         let listener = TcpListener::bind((at, port))
             .await
@@ -45,7 +45,7 @@ impl StubServer {
             while let Ok((stream, _)) = listener.accept().await {
                 pid += 1;
                 tokio::spawn(async move {
-                    // A client that goes ends its session.
+                    // An error means that the client has disconnected.
                     let _ = serve(stream, pid).await;
                 });
             }
@@ -90,7 +90,7 @@ fn greeting(pid: u32) -> Vec<u8> {
     text
 }
 
-/// A session as bytes: connects, logs in, and waits until the server is ready.
+/// Opens a raw session: connects, logs in, and waits for ReadyForQuery.
 pub async fn log_in(at: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect((at, port)).await?;
     let body = b"\0\x03\0\0user\0postgres\0database\0postgres\0\0";

@@ -1,4 +1,4 @@
-//! The crate's only unsafe code: a file system without power, and a socket that carries whole frames.
+//! The crate's only unsafe code: shutting down a file system, and opening a packet socket.
 
 use std::fs::File;
 use std::io;
@@ -23,9 +23,8 @@ pub fn cut_power(root: &File) -> io::Result<()> {
 const PACKET_VNET_HDR: libc::c_int = 15;
 const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
-/// A socket that reads and writes whole frames at a device of the calling thread's network, without waiting. Each frame
-/// has the 10 bytes before it that say which checksum and which cut into segments the sender left to its device, so
-/// that they can be left to the next one.
+/// Opens a nonblocking packet socket on a device in the calling thread's namespace. Each frame is preceded by the 10-byte virtio
+/// header, so that checksum and segmentation offloads are passed on to the next device.
 pub fn packet_socket(device: &str) -> io::Result<OwnedFd> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -33,7 +32,7 @@ pub fn packet_socket(device: &str) -> io::Result<OwnedFd> {
     for option in [PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING] {
         let on: libc::c_int = 1;
         let size = libc::socklen_t::try_from(size_of_val(&on)).map_err(io::Error::other)?;
-        // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a living integer.
+        // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a live integer.
         let result = unsafe {
             libc::setsockopt(
                 socket.as_fd().as_raw_fd(),
@@ -58,7 +57,7 @@ pub fn packet_socket(device: &str) -> io::Result<OwnedFd> {
         sll_addr: [0; 8],
     };
     let size = libc::socklen_t::try_from(size_of_val(&address)).map_err(io::Error::other)?;
-    // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a living address.
+    // SAFETY: the descriptor is open for the whole call, and the pointer and size are those of a live address.
     let result = unsafe { libc::bind(socket.as_fd().as_raw_fd(), (&raw const address).cast(), size) };
     if result == 0 {
         Ok(socket)

@@ -1,4 +1,4 @@
-//! Programs that people run beside us, for tests and measurements: found, started, ended.
+//! Finds, starts and stops third-party programs such as HAProxy and PgBouncer, for tests and benchmarks.
 
 use crate::addresses::{POSTGRES_PORT, REST_PORT};
 use crate::cluster::TestCluster;
@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long a program may take to end when it is asked to.
+/// How long a process may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
 
-/// A program that ends with this value.
+/// A child process that is stopped when this is dropped.
 pub struct Running(pub Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Asked first: some have children of their own to end.
+        // SIGTERM first: some have children of their own to stop.
         if let Ok(pid) = i32::try_from(self.0.id()) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
@@ -35,7 +35,7 @@ impl Drop for Running {
     }
 }
 
-/// Where a program is, or a line that says what is skipped.
+/// The path of a binary. If it is not installed, the test is reported as skipped.
 pub fn program(name: &str) -> Option<PathBuf> {
     let dirs = ["/usr/sbin", "/usr/bin", "/usr/local/sbin", "/usr/local/bin"];
     let found = dirs
@@ -48,14 +48,14 @@ pub fn program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// The address in front of nodes on loopback: the last but a few of their block.
+/// The address for a proxy or balancer in this node's loopback block.
 pub fn frontend_ip(node: Ipv4Addr) -> Ipv4Addr {
     let block = node.octets();
     Ipv4Addr::new(block[0], block[1], block[2], 100)
 }
 
-/// Starts HAProxy at the address in front of these nodes, with a text in which they are 10.0.0.11 and so on, as in
-/// `configs/haproxy.cfg`, and with its files in `dir`.
+/// Starts HAProxy at [`frontend_ip`], with its files in `dir`. `text` is its configuration, in which the nodes are 10.0.0.11 and so on,
+/// as in `configs/haproxy.cfg`.
 pub fn start_haproxy(program: &Path, dir: &Path, nodes: &[Ipv4Addr], text: &str) -> Running {
     let mut text = text.to_owned();
     for (i, node) in nodes.iter().enumerate() {
@@ -84,7 +84,7 @@ pub fn haproxy_socket(dir: &Path) -> PathBuf {
     dir.join("haproxy.sock")
 }
 
-/// Where the nodes of a cluster are.
+/// The addresses of a cluster's nodes.
 pub fn addresses(cluster: &TestCluster) -> Vec<Ipv4Addr> {
     cluster.nodes.iter().map(|node| node.ip).collect()
 }

@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How often the device looks.
+/// The polling interval.
 const TICK: Duration = Duration::from_millis(2);
 
-/// What the device has seen. Times are nanoseconds of the boot-time clock.
+/// The recorded activity of the device. Times are nanoseconds of the boot-time clock.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
-    /// It runs, with this timeout.
+    /// Its timeout, while it is armed.
     pub timeout_ns: Option<u64>,
     /// When it was fed.
     pub fed: Vec<u64>,
@@ -64,7 +64,7 @@ impl WatchdogDevice {
         }
     }
 
-    /// What it has seen so far.
+    /// Its activity so far.
     pub fn activity(&self) -> Activity {
         self.activity.lock().unwrap().clone()
     }
@@ -131,7 +131,7 @@ fn handle_input(activity: &mut Activity, text: &str, now: u64) {
                 activity.timeout_ns = None;
                 activity.disarmed.push(now);
             }
-            other => panic!("the watchdog was told {other:?}"),
+            other => panic!("the watchdog received {other:?}"),
         }
     }
 }

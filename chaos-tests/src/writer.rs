@@ -9,20 +9,20 @@ use std::time::{Duration, SystemTime};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Config, NoTls, Statement};
 
-/// A server that does not accept and greet a client within this time is passed over; within sixteen times as long when
-/// nobody did: the arithmetic of passwords alone may take longer on a busy machine.
+/// A server that does not complete a login within this time is skipped. If none does, the limit grows up to sixteenfold, because SCRAM
+/// alone may take longer on a busy machine.
 const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
-/// A statement without an answer for so long is given up; its outcome is unknown.
+/// The statement timeout, after which the outcome is unknown.
 const STATEMENT_DEADLINE: Duration = Duration::from_secs(3);
 /// Pause before the next attempt after a failed one.
 const RETRY: Duration = Duration::from_millis(10);
-/// Pause of a pinned client between two rows: it shows who accepts, it is not the load.
+/// Pause of a pinned client between two rows. It only probes whether its node accepts writes.
 const PINNED_PACE: Duration = Duration::from_millis(20);
 
-/// Makes the table of the rows. The writing client numbers them; nothing in the table prevents a double.
+/// Creates the table. The clients number the rows; no constraint prevents duplicates.
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
 /// SQL for the timeline of a server that accepts writes. Each major version counts its own: with the setting `judge.versions` the
-/// version is added so many times.
+/// version is added this many times.
 macro_rules! timeline {
     () => {
         "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int \
@@ -31,14 +31,14 @@ macro_rules! timeline {
 }
 pub(crate) use timeline;
 
-/// Writes a row and says on which timeline: each timeline has one writer.
+/// Inserts a row and returns the timeline, which must have only one writer.
 const INSERT: &str = concat!(
     "INSERT INTO judge VALUES ($1, $2) RETURNING ",
     timeline!(),
     ", pg_postmaster_start_time()"
 );
 
-/// What became of a row.
+/// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Committed, on this timeline.
@@ -46,9 +46,9 @@ pub enum Outcome {
         /// The timeline the server was writing.
         timeline: i32,
     },
-    /// Certainly not committed: the server said it accepts no writes.
+    /// Certainly not committed: the server is read-only.
     Refused,
-    /// Sent, and no certain answer.
+    /// Sent, without a definite response.
     Unknown,
 }
 
@@ -65,20 +65,20 @@ pub struct Write {
     pub server: Option<SystemTime>,
     /// When it was sent.
     pub sent: u64,
-    /// When the answer came or was given up.
+    /// When it returned or timed out.
     pub ended: u64,
-    /// What became of it.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
 impl Write {
-    /// Whether the client was told that it is committed.
+    /// Whether the commit was acknowledged.
     pub fn is_acked(&self) -> bool {
         matches!(self.outcome, Outcome::Acked { .. })
     }
 }
 
-/// Makes the table on the primary.
+/// Creates the table on the primary.
 pub async fn prepare(cluster: &TestCluster) {
     cluster
         .until("the table of the rows", 30, async || {
@@ -90,12 +90,12 @@ pub async fn prepare(cluster: &TestCluster) {
         .await;
 }
 
-/// Makes the table on this node.
+/// Creates the table on this node.
 pub async fn prepare_on(node: &Node) -> Result<(), String> {
     node.postgres.sql(TABLE).await.map(drop)
 }
 
-/// A client as libpq is one when it is given all hosts and `target_session_attrs=read-write`.
+/// A client that finds the primary as libpq does with multiple hosts and `target_session_attrs=read-write`.
 pub struct Writer {
     running: Running,
 }
@@ -108,7 +108,7 @@ impl Writer {
         }
     }
 
-    /// Starts writing through whatever stands in front of the nodes.
+    /// Starts writing through a proxy or load balancer.
     pub fn start_through(config: Config) -> Self {
         Self {
             running: Running::start(0, vec![(0, config)], false, Duration::ZERO),
@@ -122,7 +122,7 @@ impl Writer {
         }
     }
 
-    /// How many connections it has needed so far; one means that it never noticed anything.
+    /// The number of connections so far; one means that it was never disconnected.
     pub fn connections(&self) -> usize {
         self.running.shared.connections.load(Ordering::SeqCst)
     }
@@ -139,7 +139,7 @@ impl Writer {
         })
     }
 
-    /// Waits until writes flow: so many rows sent from now on are acknowledged.
+    /// Waits until `rows` rows that are sent from now on are acknowledged.
     pub async fn await_writes(&self, cluster: &TestCluster, rows: usize, deadline_s: u64) {
         let since = boot_ns();
         let what = format!("{rows} more acknowledged rows");
@@ -148,13 +148,13 @@ impl Writer {
             .await;
     }
 
-    /// Ends it and hands over what it did.
+    /// Stops the client, and returns its writes.
     pub async fn stop(self) -> Vec<Write> {
         self.running.stop().await
     }
 }
 
-/// A client that knows one node only and keeps asking it to write, whatever the node is.
+/// A client that keeps trying to write to one node, regardless of its role.
 pub struct PinnedWriter {
     running: Running,
 }
@@ -173,13 +173,13 @@ impl PinnedWriter {
             .collect()
     }
 
-    /// End of its newest acknowledged row.
+    /// The time of its last acknowledgement.
     pub fn last_ack(&self) -> Option<u64> {
         self.running
             .with(|writes| writes.iter().rev().find(|w| w.is_acked()).map(|w| w.ended))
     }
 
-    /// Ends them all and hands over what they did.
+    /// Stops these clients, and returns their writes.
     pub async fn stop_all(all: Vec<Self>) -> Vec<Write> {
         let mut writes = Vec::new();
         for pinned in all {
@@ -230,7 +230,7 @@ impl Running {
     }
 }
 
-/// One client's life. A pinned one stays connected to a server that refuses.
+/// The main loop of a client. A pinned one stays connected to a server that refuses writes.
 async fn write_loop(
     writer: i32,
     hosts: Vec<(usize, Config)>,
@@ -337,7 +337,7 @@ impl Drop for Session {
     }
 }
 
-/// A connection's task that is not forgotten when the attempt is given up half way.
+/// A connection's task, which is aborted if the connection attempt is canceled.
 struct Driver(Option<JoinHandle<Result<(), tokio_postgres::Error>>>);
 
 impl Driver {
@@ -359,7 +359,7 @@ fn is_refusal(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&tokio_postgres::error::SqlState::READ_ONLY_SQL_TRANSACTION)
 }
 
-/// An error with the server's own words.
+/// Formats an error, with the server's SQLSTATE and message if it has them.
 pub fn describe(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(db) => format!("{}: {}", db.code().code(), db.message()),

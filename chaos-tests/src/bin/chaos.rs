@@ -1,4 +1,4 @@
-//! `make chaos`: faults at random on three real nodes in a network of their own, a verdict, and a page that shows it.
+//! `make chaos`: injects random faults into three real nodes in an isolated network, and writes a verdict and an HTML report.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -36,10 +36,10 @@ enum ProfileName {
     Bare,
 }
 
-/// Chaos on a real cluster. Ends with 0 when no promise was broken.
+/// Injects random faults into a real cluster. Exits with 0 if no guarantee was violated.
 #[derive(Parser)]
 struct Arguments {
-    /// Minutes in which faults come.
+    /// For how many minutes faults are injected.
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
     /// Seed of the schedule; the same seed makes the same schedule.
@@ -57,7 +57,7 @@ struct Arguments {
     /// Use two data sites with two nodes each and a witness at a third, with this round-trip time between them in milliseconds.
     #[arg(long, conflicts_with = "sites")]
     round_trip: Option<u64>,
-    /// Instead of the schedule of faults, make so many switches between two clusters, each with a fault.
+    /// Instead of the schedule of faults, make this many switches between two clusters, each with a fault.
     #[arg(long, conflicts_with_all = ["round_trip", "upgrade", "profile"])]
     site_switches: Option<usize>,
     /// Let Matriarch take the backups, and add the operator commands for backups and restores.
@@ -135,7 +135,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         Some(ms) => options.at_sites(&["a", "a", "b", "b", "w"], ms),
         None => options,
     };
-    // The thread is moved among the clients here; the runtime it makes lives there.
+    // This moves the thread into the clients' network namespace, which its runtime inherits.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
     let mut testbed = Testbed::enter(profile, options, &wanted)?;
     testbed.slack = 1;

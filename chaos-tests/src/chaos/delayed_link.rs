@@ -1,5 +1,5 @@
-//! A long cable: a thread carries the frames between two devices, each late by another time, so that some overtake
-//! others, and some twice. What `tc netem` does, for kernels without it.
+//! A link with latency: a thread forwards frames between two devices, and delays, reorders and duplicates them. It replaces `tc netem`,
+//! which some kernels lack.
 
 use crate::chaos::Error;
 use crate::chaos::netns::Netns;
@@ -17,21 +17,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-/// Every frame is late by at least this,
+/// The minimum delay of a frame.
 const MIN_DELAY_NS: u64 = 3_000_000;
-/// and by up to this more.
+/// The maximum additional delay.
 const JITTER_NS: u64 = 22_000_000;
-/// One frame of so many arrives twice.
+/// One in this many frames is duplicated.
 const DUPLICATE_ONE_IN: u64 = 100;
-/// The largest frame, before it is cut into segments, and the header before it.
+/// The size of the largest frame before segmentation, including its header.
 const FRAME: usize = 1 << 17;
-/// Longest sleep between two looks at whether the cable is to be taken away.
+/// The longest time between two checks of the stop flag.
 const POLL_MS: u64 = 20;
 
 /// Where the IPv4 source address is in a frame, after the virtio and Ethernet headers.
 const SOURCE: std::ops::Range<usize> = 36..40;
 
-/// Which frames a cable delays.
+/// Which frames a link delays.
 pub enum Delay {
     /// All of them, by random times from this seed.
     Random(u64),
@@ -39,7 +39,7 @@ pub enum Delay {
     From(Vec<Ipv4Addr>, u64),
 }
 
-/// The cable. Dropping it takes it away, and what is in it is lost.
+/// The link. Dropping it removes it, and discards the frames in transit.
 pub struct DelayedLink {
     counts: Arc<Counts>,
     over: Arc<AtomicBool>,
@@ -54,7 +54,7 @@ struct Counts {
 }
 
 impl DelayedLink {
-    /// Between these two devices of a network, which nothing else may connect.
+    /// Links two devices of a namespace, which nothing else may connect.
     pub fn new(netns: &Netns, devices: [&str; 2], delay: Delay) -> Result<Self, Error> {
         let ends = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
@@ -91,7 +91,7 @@ impl DelayedLink {
         })
     }
 
-    /// Frames carried, how many of them had overtaken another, and how many came twice.
+    /// The numbers of forwarded, reordered and duplicated frames.
     pub fn counts(&self) -> [u64; 3] {
         [
             &self.counts.forwarded,
@@ -111,7 +111,7 @@ impl Drop for DelayedLink {
     }
 }
 
-/// A frame on its way: when it arrives, its number, the end it leaves by, its bytes.
+/// A frame in transit: arrival time, sequence number, outgoing end and contents.
 type Frame = (u64, u64, usize, Vec<u8>);
 
 struct Forwarder {
@@ -128,7 +128,7 @@ struct Forwarder {
 impl Forwarder {
     fn run(mut self, over: &AtomicBool) {
         if matches!(self.delay, Delay::From(..)) {
-            // A network does not wait for the nodes' processors. Without the priority the delay only varies more.
+            // A network does not wait for the nodes' CPUs. Without the priority the delay only varies more.
             let _ = super::disk::run("chrt", &["--fifo", "--pid", "1", &gettid().to_string()]);
         }
         let mut buffer = vec![0; FRAME];
@@ -137,7 +137,7 @@ impl Forwarder {
             let wait_ms = (next.saturating_sub(boot_ns()).div_ceil(1_000_000)).min(POLL_MS);
             let wait = PollTimeout::from(u16::try_from(wait_ms).unwrap());
             let mut both = [0, 1].map(|end: usize| PollFd::new(self.ends[end].as_fd(), PollFlags::POLLIN));
-            // An interrupted or failed look is made again.
+            // An interrupted or failed poll is repeated.
             let _ = poll(&mut both, wait);
             self.receive(&mut buffer);
             self.deliver();
@@ -184,7 +184,7 @@ impl Forwarder {
                 self.counts.reordered.fetch_add(1, Ordering::Relaxed);
             }
             self.newest[to] = self.newest[to].max(number);
-            // A device that is gone, busy or too small for it: lost, as cables lose frames.
+            // The frame is dropped if the device is gone, is busy, or has too small an MTU.
             let _ = write(&self.ends[to], &bytes);
             self.counts.forwarded.fetch_add(1, Ordering::Relaxed);
         }

@@ -10,10 +10,10 @@ use std::process::{Command, Stdio};
 
 /// Size of a disk. The file is sparse.
 const SIZE: u64 = 3 << 30;
-/// Attempts to take a disk away whose last process has just died.
+/// Attempts to unmount a disk whose last process has just died.
 const UMOUNT_ATTEMPTS: u32 = 200;
 
-/// A mounted disk. Dropping it takes it away.
+/// A mounted disk. Dropping it unmounts it.
 pub struct Disk {
     image: PathBuf,
     mounted: PathBuf,
@@ -56,7 +56,7 @@ impl Disk {
         Err(last)
     }
 
-    /// The power goes: nothing is written from now on. The witness is a write that fails.
+    /// Simulates a power failure, and verifies that a write fails.
     pub fn cut_power(&self) -> Result<(), Error> {
         let root = File::open(&self.mounted)?;
         sys::cut_power(&root).map_err(|error| format!("FS_IOC_SHUTDOWN: {error}"))?;
@@ -66,7 +66,7 @@ impl Disk {
         }
     }
 
-    /// The power comes back; nothing may run there.
+    /// Restores power. No process may be using the disk.
     pub fn restore_power(&self) -> Result<(), Error> {
         self.umount()?;
         self.mount()
@@ -83,7 +83,7 @@ impl Disk {
         )
     }
 
-    /// Limits the writes of the processes in `group` to so many a second, or removes the limit.
+    /// Limits the writes of the processes in `group` to this many a second, or removes the limit.
     pub fn limit_iops(&self, group: &super::freezer::Freezer, iops: Option<u32>) -> Result<(), Error> {
         let device = std::os::unix::fs::MetadataExt::dev(&self.mounted.metadata()?);
         let device = format!(
@@ -111,7 +111,7 @@ impl Disk {
         std::fs::write(&file, line).map_err(|why| format!("{}: {why}", file.display()).into())
     }
 
-    /// Fills the disk. The witness is a write that fails.
+    /// Fills the disk, and verifies that a write fails.
     pub fn fill(&self) -> Result<(), Error> {
         let path = self.ballast();
         for _ in 0..20 {
@@ -144,7 +144,7 @@ impl Disk {
         Err("the disk is not full".into())
     }
 
-    /// Makes room again.
+    /// Frees the space that `fill` took.
     pub fn empty(&self) {
         let _ = std::fs::remove_file(self.ballast());
         let _ = std::fs::remove_file(self.mounted.join("ballast-rest"));
@@ -159,7 +159,7 @@ impl Disk {
         self.mounted.join("ballast")
     }
 
-    /// Writes everything to the disk that is not there yet.
+    /// Flushes all pending writes.
     pub fn sync(&self) -> Result<(), Error> {
         run("sync", &["-f", &self.mounted.display().to_string()])
     }
@@ -174,7 +174,7 @@ impl Drop for Disk {
     }
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub fn run(program: &str, arguments: &[&str]) -> Result<(), Error> {
     let output = Command::new(program)
         .args(arguments)

@@ -51,13 +51,13 @@ faults! {
     StopGuard = "stop-guard",
     /// SIGSTOP of the primary's postmaster.
     StopPostmaster = "stop-postmaster",
-    /// A whole node stands still, as a paused machine does, and wakes up.
+    /// A whole node is frozen, like a paused virtual machine, and later thawed.
     FreezeNode = "freeze-node",
     /// The same with the primary's node.
     FreezePrimary = "freeze-primary",
     /// The primary cannot reach the other nodes; clients still reach it.
     CutPrimary = "cut-primary",
-    /// The primary can reach nobody.
+    /// The primary can reach neither the other nodes nor the clients.
     IsolatePrimary = "isolate-primary",
     /// The Raft leader cannot reach the other nodes.
     CutLeader = "cut-leader",
@@ -69,7 +69,7 @@ faults! {
     OneWayIn = "one-way-in",
     /// Only what the primary's PostgreSQL sends to one standby is lost.
     HalfOpen = "half-open",
-    /// Each node hears only its left neighbour.
+    /// Each node receives only from its left neighbor.
     Ring = "ring",
     /// Two nodes do not reach each other; both reach the third.
     CutLink = "cut-link",
@@ -77,17 +77,17 @@ faults! {
     Lossy = "lossy",
     /// The nodes reach each other through a link that carries 40 kB a second.
     SlowLink = "slow-link",
-    /// Every frame to and from the nodes is late by 3 to 25 ms, some overtake others, some come twice.
+    /// Every frame to and from the nodes is delayed by 3 to 25 ms; some are reordered or duplicated.
     Delay = "delay",
     /// No node reaches another.
     CutMajority = "cut-majority",
     /// Every daemon is killed and started again, one after the other.
     RollingRestart = "rolling-restart",
-    /// Every node is stopped in order and started again, one after the other.
+    /// Every node is stopped cleanly and started again, one after the other.
     RollingStop = "rolling-stop",
     /// The primary's disk is full.
     DiskFull = "disk-full",
-    /// The primary's disk dies: every write fails from now on, and everything goes on running.
+    /// Every write to the primary's disk fails, while all processes keep running.
     DiskDead = "disk-dead",
     /// A node loses power: what was not synced is gone.
     PowerOne = "power-one",
@@ -107,11 +107,11 @@ faults! {
     KillInBackup = "kill-in-backup",
     /// The former primary dies in its pg_rewind.
     KillInRewind = "kill-in-rewind",
-    /// An operator moves the primary to another node, and back, as often as it is answered in time.
+    /// An operator requests a switchover and then, if possible, the reverse one.
     Switchover = "switchover",
-    /// An operator moves the primary, and the node that it is moved to dies meanwhile.
+    /// An operator requests a switchover, during which the candidate dies.
     KillInSwitchover = "kill-in-switchover",
-    /// A standby is taken out while a node dies, and let in again while a node dies.
+    /// A standby is removed and added again; a node dies during each change.
     KillInMembership = "kill-in-membership",
     /// Every sync of a node's PostgreSQL fails.
     SyncPostgres = "sync-postgres",
@@ -318,8 +318,8 @@ impl Fault {
         matches!(self, Self::Switchover | Self::RollingStop)
     }
 
-    /// Makes it happen and returns when there is proof; the error says why it hit nothing. `pick` chooses where
-    /// the name leaves a choice.
+    /// Injects the fault, and returns once there is evidence of it; the error explains why it had no effect. `pick` selects among its
+    /// targets and variants.
     pub async fn inject(self, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
         match self {
             Self::KillPostmaster
@@ -395,34 +395,34 @@ pub enum UndoStep {
     Thaw(usize),
     /// End a cut.
     Reconnect(String),
-    /// Short cables again.
+    /// Restore the direct links.
     RemoveDelay,
-    /// Make room on the node's disk.
+    /// Free space on the node's disk.
     Empty(usize),
     /// Start a node whose Raft store is damaged; if it refuses, do what an operator does: remove the store.
     StartDamaged(usize),
-    /// Whatever still runs on the node's dead disk is killed, the disk comes back as it was, the node starts.
+    /// Kill all processes on the node's failed disk, remount the disk, and start the node.
     Repair(usize),
     /// Set the node's wall clock right.
     SetClock(usize),
-    /// Let a member in again that was taken out, as soon as the cluster can decide, and start it.
+    /// Add a removed member again as soon as there is a quorum, and start it.
     Readmit(RemovedMember),
-    /// The syncs of this program of the node are syncs again.
+    /// Let the syncs of this program on the node succeed again.
     Sync(usize, &'static str),
 }
 
-/// A fault that has happened.
+/// A fault that has taken effect.
 #[derive(Clone, Debug)]
 pub struct InjectedFault {
-    /// Which.
+    /// The kind of fault.
     pub fault: Fault,
-    /// When it was proven, and when it was undone.
+    /// When its effect was confirmed.
     pub since: u64,
-    /// The proof.
+    /// What shows that it took effect.
     pub evidence: String,
     /// Nodes it hit.
     pub nodes: Vec<usize>,
-    /// Nodes that must not acknowledge a write one ttl later, for as long as it lasts: without a majority.
+    /// Nodes that it leaves without a majority. They must acknowledge no write from one ttl later until it is undone.
     pub without_majority: Vec<usize>,
     /// Whether the cluster was paused meanwhile, so that a primary on these nodes may have had no deadline.
     pub overlaps_pause: bool,
@@ -444,7 +444,7 @@ impl InjectedFault {
         }
     }
 
-    /// Undoes it. What it says is worth showing.
+    /// Undoes the fault, and returns messages for the report.
     pub async fn heal(&self, testbed: &mut Testbed) -> Vec<String> {
         let mut messages = Vec::new();
         for step in &self.undo_steps {
@@ -511,7 +511,7 @@ pub async fn primary(testbed: &Testbed) -> Result<usize, Error> {
     free(testbed, node)
 }
 
-/// A node of the choice's, if no fault holds its processes down.
+/// The node that `pick` selects, if no fault holds its processes down.
 pub fn any(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     free(
         testbed,
@@ -519,7 +519,7 @@ pub fn any(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     )
 }
 
-/// A standby of the choice's.
+/// The standby that `pick` selects.
 pub async fn standby(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     let primary = testbed
         .cluster

@@ -1,4 +1,4 @@
-//! What the cluster holds when everything is over, as the primary tells it.
+//! The contents of the database at the end of a run, read from the primary.
 
 use crate::chaos::Error;
 use crate::chaos::serial::Orders;
@@ -12,13 +12,13 @@ pub struct FinalState {
     pub lists: Orders,
     /// Value and version of each register.
     pub registers: BTreeMap<i64, (i64, i64)>,
-    /// How often each number stands in the ledger.
+    /// How often each transfer id appears in the ledger.
     pub ledger: HashMap<i64, u32>,
-    /// All money.
+    /// The total balance.
     pub money: i64,
-    /// Accounts that do not hold what the ledger says.
+    /// The number of accounts whose balance disagrees with the ledger.
     pub wrong_balances: i64,
-    /// How often each numbered row is there.
+    /// How often each numbered row appears.
     pub rows: HashMap<(i32, i64), u32>,
 }
 

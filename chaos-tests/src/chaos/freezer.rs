@@ -1,4 +1,4 @@
-//! A control group for one node: all its processes stand still at once, as on a machine that is paused.
+//! A control group that freezes all processes of one node at once, like a paused virtual machine.
 
 use crate::chaos::Error;
 use matriarch_base::clock::boot_ns;
@@ -37,7 +37,7 @@ impl Freezer {
         self.0.join("cgroup.procs")
     }
 
-    /// Freezes or thaws, and waits until the kernel says that it is done.
+    /// Freezes or thaws, and waits until the kernel reports that it is done.
     pub fn set(&self, frozen: bool) -> Result<(), Error> {
         let (value, wanted) = if frozen {
             ("1", "frozen 1")

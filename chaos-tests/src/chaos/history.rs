@@ -1,16 +1,16 @@
-//! What the clients did and were told, operation by operation.
+//! The clients' operations and their outcomes.
 
 use crate::writer::Write;
 use std::sync::{Arc, Mutex};
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationOutcome {
-    /// The client was told that it is done.
+    /// It was acknowledged.
     Ok,
     /// It certainly changed nothing.
     Failed,
-    /// It was sent and no certain answer came.
+    /// It was sent, but there was no definite response.
     Unknown,
 }
 
@@ -21,15 +21,15 @@ pub struct Call {
     pub client: u32,
     /// Node it was sent to.
     pub node: usize,
-    /// When it was begun.
+    /// When it started.
     pub begin: u64,
-    /// When its answer came or was given up.
+    /// When it returned or timed out.
     pub end: u64,
-    /// What became of it.
+    /// Its outcome.
     pub outcome: OperationOutcome,
-    /// Timeline the server was writing, zero where it did not say.
+    /// The server's timeline, or zero if unknown.
     pub timeline: i32,
-    /// How far that server's WAL was then, in bytes.
+    /// The server's WAL position, in bytes.
     pub lsn: i64,
 }
 
@@ -45,16 +45,16 @@ pub enum Step {
 /// A serializable transaction on lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListTxn {
-    /// Who, when, and what became of it.
+    /// Its client, timing and outcome.
     pub call: Call,
-    /// What it did, as far as it came.
+    /// The steps that it completed.
     pub steps: Vec<Step>,
 }
 
 /// An operation on a register. Every successful change raises its version by one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterOp {
-    /// Who, when, and what became of it.
+    /// Its client, timing and outcome.
     pub call: Call,
     /// Which register.
     pub key: i64,
@@ -67,33 +67,33 @@ pub struct RegisterOp {
 /// A transfer between two accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transfer {
-    /// Who, when, and what became of it.
+    /// Its client, timing and outcome.
     pub call: Call,
     /// Its number in the ledger.
     pub id: i64,
 }
 
-/// All money there is, as one statement saw it.
+/// The total balance, as one statement saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Total {
-    /// Who, when, and what became of it.
+    /// Its client, timing and outcome.
     pub call: Call,
     /// The sum.
     pub sum: i64,
-    /// Whether a standby was asked.
+    /// Whether it was read on a standby.
     pub on_standby: bool,
 }
 
 /// Lists that were read on a standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StandbyRead {
-    /// Who, when, and what became of it.
+    /// Its client, timing and outcome.
     pub call: Call,
     /// Lists with their values.
     pub lists: Vec<(i64, Vec<i64>)>,
 }
 
-/// Everything.
+/// All operations of a run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// Transactions on lists.
@@ -156,5 +156,5 @@ impl ListTxn {
     }
 }
 
-/// The history while it grows.
+/// The history that running clients append to.
 pub type Shared = Arc<Mutex<History>>;

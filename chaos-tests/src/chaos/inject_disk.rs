@@ -13,7 +13,7 @@ use std::time::Duration;
 /// A daemon that still runs after this long has accepted its store.
 const REFUSAL_NS: u64 = 3_000_000_000;
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     match fault {
         Fault::DiskFull => {
@@ -34,7 +34,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         Fault::DiskDead => {
             let node = fault::primary(testbed).await?;
             testbed.disk(node)?.cut_power()?;
-            // What runs there is left alone; what ends there cannot be started before the disk is back.
+            // Running processes are left alone; those that exit cannot be restarted until the disk is repaired.
             testbed.held[node] = true;
             let evidence = format!("{}: a file could not be made", testbed.cluster.nodes[node].name);
             Ok(InjectedFault::new(
@@ -80,14 +80,14 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     }
 }
 
-/// A node whose store may be taken: only while all others have theirs. Two of three stores are the group's memory, and
-/// who loses both must be asked, not healed.
+/// Selects a node whose store may be destroyed, which requires that all others are intact. Losing two of three stores needs manual
+/// recovery.
 async fn one_store_only(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     let node = fault::any(testbed, pick)?;
     if testbed.cluster.is_converged().await {
         Ok(node)
     } else {
-        Err("not every node is there, and a second store must not be lost".into())
+        Err("the cluster has not converged, and a second store must not be lost".into())
     }
 }
 
@@ -101,7 +101,7 @@ pub(super) fn cut_power(
         fault::free(testbed, *node)?;
         disks.push(testbed.disk(*node)?);
     }
-    // A machine without power does not see its disk fail: everything stands still before the disk does.
+    // A machine without power does not see its disk fail, so the processes are frozen first.
     let freezers: Vec<_> = nodes
         .iter()
         .filter_map(|node| testbed.freezer(*node).ok())
@@ -124,7 +124,7 @@ pub(super) fn cut_power(
     Ok(InjectedFault { evidence, ..injected })
 }
 
-/// Brings a dead disk back as it was, and the node with it.
+/// Remounts a failed disk, and restarts its node.
 pub fn repair(testbed: &mut Testbed, node: usize) -> Result<(), Error> {
     processes::kill_all_of(&testbed.cluster.nodes[node].dir);
     if testbed.cluster.nodes[node].has_daemon() {
@@ -136,7 +136,7 @@ pub fn repair(testbed: &mut Testbed, node: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Damages the largest file of a store, where the choice says.
+/// Damages the largest file of a store, at an offset that `pick` selects.
 fn damage(fault: Fault, store: &Path, pick: u64) -> Result<String, Error> {
     let text = |error: std::io::Error| error.to_string();
     let mut files = Vec::new();
@@ -145,7 +145,7 @@ fn damage(fault: Fault, store: &Path, pick: u64) -> Result<String, Error> {
     files.retain(|(_, path)| !path.ends_with("reserve") && !path.starts_with(store.join("removed-store")));
     let (_, path) = files.into_iter().max().ok_or("the store has no file")?;
     let name = path.strip_prefix(store).unwrap_or(&path).display().to_string();
-    // The engine writes ahead into zeros: what lies behind the last byte that is not zero says nothing to anybody.
+    // The engine preallocates with zeros, so damage after the last nonzero byte has no effect.
     let bytes = std::fs::read(&path).map_err(text)?;
     let used = bytes
         .iter()

@@ -1,4 +1,4 @@
-//! Faults of one program's syncs: what was written stays, and the program is told that it may not.
+//! Failing syncs in one program: the data is kept, but the call returns an error.
 
 use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
@@ -7,13 +7,13 @@ use crate::rest;
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
-/// Load makes PostgreSQL sync all the time; a daemon does so when something is agreed.
+/// Under load PostgreSQL syncs constantly; a daemon syncs when a Raft entry is written.
 const EVIDENCE_NS: u64 = 15_000_000_000;
 
-/// How often something is agreed so that a daemon has something to sync.
+/// The interval at which a Raft entry is forced, so that a daemon has something to sync.
 const RAFT_WRITE_NS: u64 = 500_000_000;
 
-/// Has the cluster agree on something that changes nothing. Nobody waits for the answer: who gives it may be about to end.
+/// Proposes a change without effect. The response is not awaited, because the node may be about to exit.
 fn force_raft_write(testbed: &Testbed, except: usize, turn: u64) {
     let other = &testbed.cluster.nodes[(except + 1) % NODES];
     let ((ip, port), body) = (
@@ -23,7 +23,7 @@ fn force_raft_write(testbed: &Testbed, except: usize, turn: u64) {
     tokio::spawn(async move { rest::send(ip, port, "PATCH", "/config", &body).await });
 }
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     // The primary's PostgreSQL is where it matters most, and a standby's acknowledges commits.
     let node = match pick % 3 {
@@ -38,7 +38,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     let mark = testbed.cluster.nodes[node].log().len();
     syncs.begin(program)?;
     if fault == Fault::SyncDaemon {
-        // Nobody starts it before its disk is well again.
+        // It is not restarted until its syncs succeed again.
         testbed.held[node] = true;
     }
     let end = boot_ns() + EVIDENCE_NS;
@@ -57,7 +57,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             force_raft_write(testbed, node, turn);
         }
         if boot_ns() > end {
-            break "it has said nothing of it yet".to_owned();
+            break "it has not logged the failure yet".to_owned();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };

@@ -76,7 +76,7 @@ enum Effect {
     Restart,
 }
 
-/// A fault: the harm, its target, its least duration, and its effects, each with its bound. Times are in seconds. Without
+/// A fault: the impairment, its target, its minimum duration, and its effects, each with its bound. Times are in seconds. Without
 /// [`Effect::Replacement`], the primary's server must keep running.
 struct Case(Impairment, Target, u64, &'static [(Effect, u64)]);
 
@@ -214,7 +214,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     Ok(injected)
 }
 
-/// Applies the harm of a fault for as long as `wait` runs, and expects nothing. The nodes may run another product.
+/// Applies the impairment of a fault for as long as `wait` runs, and expects nothing. The nodes may run another product.
 pub async fn apply_during(
     fault: Fault,
     testbed: &Testbed,
@@ -228,14 +228,14 @@ pub async fn apply_during(
     Ok(())
 }
 
-/// A harm that is undone when this is dropped, also in a panic.
+/// An impairment that is undone when this is dropped, also in a panic.
 struct ActiveImpairment<'a> {
     testbed: &'a Testbed,
     impairment: Impairment,
     nodes: &'a [usize],
     /// The process that was stopped or broken.
     pid: Option<i32>,
-    /// The sessions that do the harm.
+    /// The sessions that cause it.
     sessions: Vec<tokio_postgres::Client>,
     tasks: JoinSet<()>,
 }

@@ -1,8 +1,7 @@
-//! Deaths around a change of membership: a standby is taken out while a node dies, and let in again while one dies.
+//! Crashes during membership changes: a standby is removed and added again, and a node dies during each change.
 //!
-//! Who is taken out hears of it and ends; a service manager would start it again and again, and it would be refused. Here
-//! it is started when it has been let in, which is asked for as soon as the cluster can decide: that may be long after
-//! the fault is over, where others hold nodes down.
+//! A removed member exits, and would be refused if it were restarted. Here it is started only after it was added again. That is
+//! requested as soon as there is a quorum, which may be long after this fault if others keep nodes down.
 
 use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
@@ -11,24 +10,24 @@ use crate::processes;
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
-/// An answer to an order that takes longer is not waited for: somebody may just have died.
+/// Time limit for a request: its node may just have died.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a moment is waited for in which everybody is there.
+/// Time limit for the cluster to converge before the fault.
 const WAIT_NS: u64 = 10_000_000_000;
 
-/// A member that was taken out and is to come back.
+/// A removed member that is to be added again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemovedMember {
-    /// Which.
+    /// Its node.
     pub node: usize,
-    /// Who dies while it joins, if it can be killed then.
+    /// The node that is killed while it joins, if possible.
     pub victim: usize,
-    /// So long after it was started.
+    /// The delay between its start and that kill.
     pub after_ms: u64,
 }
 
-/// Takes a standby out, and kills a node while that is carried out.
+/// Removes a standby, and kills a node during the removal.
 pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     if !testbed.removed_members.is_empty() {
         return Err("another one is out already".into());
@@ -36,7 +35,7 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
     let end = boot_ns() + WAIT_NS;
     while !testbed.cluster.is_converged().await {
         if boot_ns() > end {
-            return Err("not every node was there for 10 s, and nobody takes one out then".into());
+            return Err("the cluster did not converge within 10 s, so no member is removed".into());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -59,7 +58,7 @@ pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, E
         _ => "no answer".to_owned(),
     };
     let evidence = format!(
-        "{name} is taken out ({answer}), {killed} processes of {} were alive and none is left",
+        "{name} is removed ({answer}), {killed} processes of {} were alive and none is left",
         testbed.cluster.nodes[victim].name
     );
     let removed_member = RemovedMember {
@@ -84,7 +83,7 @@ fn at(pick: u64, count: usize) -> usize {
     usize::try_from(pick % u64::try_from(count).unwrap()).unwrap()
 }
 
-/// Asks for everybody who was taken out to be let in, and starts who was. What it says is worth showing.
+/// Tries to add all removed members again, and starts those that were added. Returns messages for the report.
 pub async fn readmit(testbed: &mut Testbed) -> Vec<String> {
     let mut messages = Vec::new();
     for removed_member in testbed.removed_members.clone() {
@@ -100,7 +99,7 @@ pub async fn readmit(testbed: &mut Testbed) -> Vec<String> {
     messages
 }
 
-/// The answer, once somebody says that it may join.
+/// Returns the response if a node accepts the request.
 async fn request_readmission(testbed: &Testbed, removed_member: usize) -> Option<String> {
     let body = format!(r#"{{"name": "{}"}}"#, testbed.cluster.nodes[removed_member].name);
     for node in (0..NODES).filter(|node| *node != removed_member && !testbed.held[*node]) {
@@ -115,7 +114,7 @@ async fn request_readmission(testbed: &Testbed, removed_member: usize) -> Option
 async fn kill_meanwhile(testbed: &mut Testbed, removed_member: RemovedMember) -> Option<String> {
     let victim = fault::free(testbed, removed_member.victim).ok()?;
     tokio::time::sleep(Duration::from_millis(removed_member.after_ms)).await;
-    // It may have ended by itself meanwhile, which is noted where daemons are looked after.
+    // It may have exited meanwhile, which `Testbed::supervise` records.
     testbed.supervise();
     let killed = processes::kill_all_of(&testbed.cluster.nodes[victim].dir);
     testbed.cluster.nodes[victim].reap();

@@ -1,4 +1,4 @@
-//! Faults of the network: cuts inside the switch, proven by the packets that they swallow.
+//! Network faults: partitions inside the switch, verified by the packets that they drop.
 
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::Error;
@@ -9,11 +9,10 @@ use crate::chaos::testbed::{NODES, Testbed};
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
-/// How long a cut may take to swallow its first packet: nodes speak several times a second, PostgreSQL when it has
-/// something to say.
+/// Time limit for a partition to drop its first packet. Daemons send several a second, PostgreSQL only when it has data.
 const EVIDENCE_NS: u64 = 5_000_000_000;
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let (nodes, without_majority, directions) = directions(fault, testbed, pick).await?;
     testbed.cuts += 1;
@@ -31,7 +30,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         .map(|i| testbed.cluster.nodes[*i].name.as_str())
         .collect();
     let evidence = format!(
-        "{}: {} ways cut, packets swallowed {counts:?}",
+        "{}: {} directions cut, packets dropped {counts:?}",
         names.join(" "),
         directions.len()
     );
@@ -42,7 +41,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     })
 }
 
-/// Slow cables for all nodes. The proof: frames that came, among them some that had overtaken others.
+/// Delays the links of all nodes. The evidence is that frames were forwarded and reordered.
 pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     if !testbed.delayed_links.is_empty() {
         return Err("the cables are slow already".into());
@@ -63,7 +62,7 @@ pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
     loop {
         let counts: Vec<[u64; 3]> = testbed.delayed_links.iter().map(DelayedLink::counts).collect();
         if counts.iter().any(|[_, overtook, _]| *overtook > 0) {
-            let evidence = format!("frames late, overtaking, twice: {counts:?} so far");
+            let evidence = format!("frames delayed, reordered, duplicated: {counts:?} so far");
             let nodes = (0..NODES).collect();
             return Ok(InjectedFault::new(
                 Fault::Delay,
@@ -80,14 +79,14 @@ pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
     }
 }
 
-/// Ends it; what it says is worth showing.
+/// Removes the delay, and returns messages for the report.
 pub fn remove_delay(testbed: &mut Testbed) -> Vec<String> {
     let counts: Vec<[u64; 3]> = testbed
         .delayed_links
         .drain(..)
         .map(|cable| cable.counts())
         .collect();
-    let mut messages = vec![format!("frames late, overtaking, twice: {counts:?}")];
+    let mut messages = vec![format!("frames delayed, reordered, duplicated: {counts:?}")];
     messages
         .extend((0..NODES).filter_map(|node| super::fault::message(testbed.network.connect_directly(node))));
     messages
@@ -95,7 +94,7 @@ pub fn remove_delay(testbed: &mut Testbed) -> Vec<String> {
 
 type Plan = (Vec<usize>, Vec<usize>, Vec<Direction>);
 
-/// Nodes hit, nodes left without a majority, ways cut.
+/// Returns the affected nodes, the nodes left without a majority, and the directions to cut.
 async fn directions(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, Error> {
     let unseen = "no primary was to be seen";
     let cluster = &testbed.cluster;
@@ -181,7 +180,7 @@ async fn directions(fault: Fault, testbed: &Testbed, pick: u64) -> Result<Plan, 
     })
 }
 
-/// Packets swallowed for each way, once every way has swallowed one; or once one has, at the deadline.
+/// Returns the dropped packets for each direction once all have dropped one, or at the deadline if any has.
 async fn evidence(testbed: &Testbed, name: &str, fault: Fault) -> Result<Vec<u64>, Error> {
     let end = boot_ns() + EVIDENCE_NS;
     loop {
@@ -192,12 +191,12 @@ async fn evidence(testbed: &Testbed, name: &str, fault: Fault) -> Result<Vec<u64
             return Ok(counts);
         }
         if boot_ns() > end {
-            // Nodes that another fault holds down say nothing.
+            // Nodes that another fault holds down send nothing.
             let any = counts.iter().any(|count| *count > 0);
             return if any {
                 Ok(counts)
             } else {
-                Err("the cut swallowed nothing".into())
+                Err("the cut dropped no packets".into())
             };
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -6,7 +6,7 @@ use crate::chaos::testbed::Testbed;
 use crate::processes;
 use nix::sys::signal::Signal;
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     match fault {
         Fault::KillPostmaster => {
@@ -82,7 +82,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     }
 }
 
-/// The primary in half of the cases, where faults are worth most; else any node.
+/// Selects the primary in half of the cases, and otherwise any node.
 async fn choose(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     if pick.is_multiple_of(2) {
         fault::primary(testbed).await
@@ -101,7 +101,7 @@ fn kill_one(fault: Fault, node: usize, pid: Option<i32>, what: &str) -> Result<I
     Ok(InjectedFault::new(fault, vec![node], evidence, Vec::new()))
 }
 
-/// Kills nodes whole, at once as far as one program can.
+/// Kills all processes of these nodes, as nearly simultaneously as possible.
 pub fn kill_nodes(fault: Fault, testbed: &mut Testbed, nodes: &[usize]) -> Result<InjectedFault, Error> {
     for node in nodes {
         fault::free(testbed, *node)?;
@@ -133,7 +133,7 @@ fn stop_one(
         .ok_or_else(|| format!("no {what} ran"))?;
     processes::send(pid, Signal::SIGSTOP);
     if !processes::await_stopped(pid) {
-        return Err(format!("{what} {pid} died before it stood still").into());
+        return Err(format!("{what} {pid} died before it was stopped").into());
     }
     testbed.held[node] = true;
     let evidence = format!("{what} {pid} is in state T");
@@ -148,7 +148,7 @@ fn stop_one(
 fn freeze(fault: Fault, testbed: &mut Testbed, node: usize) -> Result<InjectedFault, Error> {
     testbed.freezer(node)?.set(true)?;
     testbed.held[node] = true;
-    let evidence = "the control group says that it is frozen".into();
+    let evidence = "the control group is frozen".into();
     Ok(InjectedFault::new(
         fault,
         vec![node],

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 pub const WRITE: &str = "SELECT pg_logical_emit_message(true, 'chaos', '')";
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let sites = testbed.cluster.options.sites;
     let home = sites[fault::primary(testbed).await?];

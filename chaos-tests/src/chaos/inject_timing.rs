@@ -1,4 +1,4 @@
-//! Faults that must hit a moment: a promotion, a base backup, a rewind; restarts in turn; clocks that jump or drift.
+//! Timing faults: crashes during a promotion, base backup or rewind; rolling restarts; clock jumps and drift.
 
 use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
@@ -8,15 +8,15 @@ use crate::processes;
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
-/// How long the moment is waited for.
+/// Time limit for the targeted operation to begin.
 const WAIT_NS: u64 = 15_000_000_000;
-/// How long a stop in order may take.
+/// Time limit for a clean stop.
 const STOP_NS: u64 = 60_000_000_000;
 
-/// Between two looks at a clock whose pace is wanted.
+/// The interval between the two readings that measure a clock's rate.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes one of them happen.
+/// Injects one of these faults.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     match fault {
         Fault::RollingRestart => rolling_restart(testbed).await,
@@ -58,7 +58,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     }
 }
 
-/// A wall clock that runs too slow or too fast. The proof: how far PostgreSQL's own went meanwhile.
+/// Makes a wall clock run slow or fast. The evidence is the rate that PostgreSQL reports.
 pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let node = fault::any(testbed, pick)?;
     let percent = [50, 80, 120, 200][usize::try_from(pick / 8 % 4).unwrap()];
@@ -81,7 +81,7 @@ pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
     }
 }
 
-/// How fast PostgreSQL's clock goes on a node, by two looks.
+/// Measures the rate of PostgreSQL's clock on a node.
 async fn clock_rate(testbed: &Testbed, node: usize) -> Result<f64, Error> {
     let probe = async || {
         let text = testbed.cluster.nodes[node]
@@ -97,7 +97,7 @@ async fn clock_rate(testbed: &Testbed, node: usize) -> Result<f64, Error> {
     Ok((second.1 - first.1) as f64 * 1e3 / (second.0 - first.0) as f64)
 }
 
-/// Waits for a moment without pause: it may last for milliseconds only.
+/// Polls rapidly for a state that may last only milliseconds.
 async fn busy_wait<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> Result<T, Error> {
     let end = boot_ns() + WAIT_NS;
     loop {
@@ -198,7 +198,7 @@ async fn kill_in_rewind(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
     kill_with_tool(Fault::KillInRewind, testbed, node, "pg_rewind").await
 }
 
-/// Asks for another primary. A refusal in words is an answer too, but no fault.
+/// Requests a switchover. A refusal is a valid response, but does not count as a fault.
 pub async fn request_switchover(testbed: &Testbed, from: usize, to: usize) -> Result<String, Error> {
     let name = |node: usize| &testbed.cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
@@ -213,12 +213,12 @@ pub async fn request_switchover(testbed: &Testbed, from: usize, to: usize) -> Re
     }
 }
 
-/// There and back.
+/// Switches over, and back.
 async fn switchover(testbed: &Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let from = fault::primary(testbed).await?;
     let to = fault::standby(testbed, pick).await?;
     let mut messages = vec![request_switchover(testbed, from, to).await?];
-    // The way back needs the former primary to follow again, which other faults may hinder.
+    // Switching back needs the former primary to stream again, which other faults may prevent.
     let end = boot_ns() + WAIT_NS;
     while !testbed.cluster.nodes[from].rest.is_streaming().await && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -241,7 +241,7 @@ async fn kill_in_switchover(testbed: &mut Testbed, pick: u64) -> Result<Injected
             let log = testbed.cluster.nodes[from].log_since(mark);
             log.contains("received fast shutdown request").then_some(())
         });
-        // Whoever asks hangs up when the stop is seen.
+        // The requesting client disconnects when the shutdown is observed.
         tokio::select! {
             caught = caught => caught?,
             answer = request_switchover(testbed, from, to) => {

@@ -1,4 +1,4 @@
-//! All clients together: started once the cluster is there, stopped when the faults are over.
+//! The client workload, which runs from the cluster's start until the last fault is undone.
 
 use crate::chaos::Error;
 use crate::chaos::history::{History, Shared};
@@ -23,30 +23,30 @@ const PACE: Duration = Duration::from_millis(4);
 pub struct ClientGroup {
     /// What they did.
     pub history: Shared,
-    /// Numbers that are given out once.
+    /// The source of unique numbers.
     pub numbers: Arc<AtomicI64>,
     stop: Arc<AtomicBool>,
     apis: Arc<[RestApi]>,
 }
 
 impl ClientGroup {
-    /// Whether the clients are to go on.
+    /// Whether the clients should continue.
     pub fn is_running(&self) -> bool {
         !self.stop.load(Ordering::SeqCst)
     }
 
-    /// A number nobody else gets.
+    /// Returns a unique number.
     pub fn number(&self) -> i64 {
         self.numbers.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Notes commits that the server did not wait for a standby with.
+    /// Counts commits for which the server did not wait for a standby.
     pub fn count_unreplicated(&self, count: u64) {
         self.history.lock().unwrap().unreplicated += count;
     }
 }
 
-/// The clients at work.
+/// The running clients.
 pub struct Load {
     group: ClientGroup,
     tasks: Vec<JoinHandle<()>>,
@@ -55,7 +55,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Makes the tables and starts everybody.
+    /// Creates the tables, and starts all clients.
     pub async fn start(cluster: &TestCluster) -> Result<Self, Error> {
         writer::prepare(cluster).await;
         let primary = cluster.await_primary(20, |_| true).await;
@@ -112,7 +112,7 @@ impl Load {
         })
     }
 
-    /// Waits until so many transactions sent from now on are acknowledged; false when the deadline came first.
+    /// Waits until this many transactions sent from now on are acknowledged; false when the deadline came first.
     pub async fn await_commits(&self, commits: usize, deadline_s: u64) -> bool {
         let since = matriarch_base::clock::boot_ns();
         while self.writer.acked_since(since) + self.acknowledged_since(since) < commits {
@@ -139,7 +139,7 @@ impl Load {
             .any(|call| call.begin > since && !nodes.contains(&call.node))
     }
 
-    /// Ends everybody and hands over what they did.
+    /// Stops all clients, and returns their history.
     pub async fn stop(self) -> History {
         self.group.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
@@ -153,7 +153,7 @@ impl Load {
     }
 }
 
-/// One client's life: connect, work until something goes wrong, connect again.
+/// The main loop of a client: connect, work until an error, and reconnect.
 pub async fn reconnect_loop<Fut>(
     group: &ClientGroup,
     destination: Destination,

@@ -1,4 +1,4 @@
-//! Clients that move money between accounts, and sometimes count it all.
+//! Clients that transfer money between accounts, and sometimes read the total balance.
 
 use crate::chaos::history::{Call, OperationOutcome, Total, Transfer};
 use crate::chaos::load::{self, ClientGroup};
@@ -11,14 +11,14 @@ use std::time::Duration;
 pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY KEY, balance bigint NOT NULL); \
      CREATE TABLE IF NOT EXISTS ledger (id bigint, source bigint, target bigint, amount bigint); \
      INSERT INTO accounts SELECT n, 100 FROM generate_series(1, 8) AS n ON CONFLICT DO NOTHING";
-/// All money there is.
+/// The sum of all balances.
 pub const TOTAL_BALANCE: i64 = 800;
 /// Accounts.
 const ACCOUNTS: u64 = 8;
 /// Pause between two operations.
 const PACE: Duration = Duration::from_millis(20);
 
-/// A client that lives until the crew stops.
+/// Runs a client until its group is stopped.
 pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::reconnect_loop(&group, destination, |session| {
@@ -91,7 +91,7 @@ async fn transfer(group: &ClientGroup, number: u32, session: &Session, rng: &mut
     outcome
 }
 
-/// Everything up to the commit. Accounts are locked in one order, so that nobody waits in a circle.
+/// Everything up to the commit. Accounts are locked in a fixed order to avoid deadlocks.
 async fn fill(session: &Session, rng: &mut Rng, id: i64, call: &mut Call) -> Result<(), Failure> {
     let source = rng.between(1, ACCOUNTS);
     let target = 1 + (source + rng.below(ACCOUNTS - 1)) % ACCOUNTS;

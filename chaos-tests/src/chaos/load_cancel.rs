@@ -9,14 +9,14 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio_postgres::{NoTls, Statement};
 
-/// When it loses patience.
+/// The statement timeout.
 const WAIT_LIMIT: Duration = Duration::from_millis(300);
 /// Pause between two rows.
 const PACE: Duration = Duration::from_millis(10);
 /// Its rows' writer.
 const WRITER: i32 = 50;
 
-/// A client that lives until the crew stops.
+/// Runs a client until its group is stopped.
 pub async fn client(group: ClientGroup, number: u32) {
     let mut rng = Rng::new(u64::from(number));
     load::reconnect_loop(&group, Destination::Primary, |session| {
@@ -28,7 +28,7 @@ pub async fn client(group: ClientGroup, number: u32) {
 }
 
 async fn work(group: &ClientGroup, session: &Session, rng: &mut Rng) {
-    // The sleep takes longer than the patience now and then, so that also without a standby something is cancelled.
+    // The sleep sometimes exceeds the timeout, so that statements are canceled even without a wait for a standby.
     let text = concat!(
         "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
         crate::writer::timeline!()

@@ -12,12 +12,12 @@ use tokio_postgres::Statement;
 pub const TABLE: &str = "CREATE TABLE IF NOT EXISTS lists (k bigint PRIMARY KEY, v bigint[] NOT NULL)";
 /// Lists in use at a time.
 const ACTIVE: u64 = 4;
-/// After so many numbers the next lists are used, so that none becomes long.
+/// After this many numbers the next lists are used, so that none becomes long.
 const PER_LIST: i64 = 400;
 /// Pause between two transactions.
 const PACE: Duration = Duration::from_millis(20);
 
-/// A client that lives until the crew stops.
+/// Runs a client until its group is stopped.
 pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::reconnect_loop(&group, destination, |session| {
@@ -50,7 +50,7 @@ async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng
         if outcome == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
             return;
         }
-        // A server that refuses all is asked less often.
+        // Back off from a server that refuses everything.
         tokio::time::sleep(if steps == 0 { PACE * 5 } else { PACE }).await;
     }
 }

@@ -15,7 +15,7 @@ const REGISTERS: u64 = 3;
 /// Pause between two operations.
 const PACE: Duration = Duration::from_millis(15);
 
-/// A client that lives until the crew stops.
+/// Runs a client until its group is stopped.
 pub async fn client(group: ClientGroup, number: u32, destination: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::reconnect_loop(&group, destination, |session| {

@@ -11,15 +11,15 @@ use tokio_postgres::Statement;
 const PACE: Duration = Duration::from_millis(100);
 /// The newest lists.
 const LISTS: &str = "SELECT k, v FROM lists WHERE pg_is_in_recovery() ORDER BY k DESC LIMIT 5";
-/// All money.
+/// The total balance.
 const TOTAL: &str = "SELECT sum(balance)::bigint FROM accounts WHERE pg_is_in_recovery()";
 
-/// A client that lives until the crew stops.
+/// Runs a client until its group is stopped.
 pub async fn client(group: ClientGroup, number: u32, node: usize) {
     load::reconnect_loop(&group, Destination::Node(node), |session| {
         let group = group.clone();
         async move {
-            // Whatever fails here is a read that told nothing.
+            // A failed read needs no record.
             let _ = work(&group, number, &session).await;
         }
     })

@@ -1,4 +1,4 @@
-//! Losses: acknowledged writes that are gone, writes that are there twice or should not be, readings that vanished.
+//! Checks for lost, duplicated and unexpected writes, and for values that were read and then lost.
 
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, History, OperationOutcome, Step};
@@ -6,10 +6,10 @@ use crate::chaos::registers;
 use crate::chaos::verdict::{Mode, Verdict, row_outcomes};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// `maximum_lag_on_failover` where nobody set it.
+/// The default of `maximum_lag_on_failover`.
 const MAXIMUM_LAG: i64 = 1 << 20;
 
-/// Checks them.
+/// Runs all checks of this module.
 pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u64, verdict: &mut Verdict) {
     let known: HashSet<i64> = final_state.lists.values().flatten().copied().collect();
     let lost = lost_calls(history, final_state, &known);
@@ -138,9 +138,9 @@ fn bound(history: &History, lost: &[Call], known: &HashSet<i64>, ttl_ms: u64, ve
     verdict.add_violations("more was lost than the lag limit allows", &found);
 }
 
-/// What was read is there in the end, at the same place of the same list. Without synchronous replication it may be lost
-/// with its write; with it, what a standby showed before it was acknowledged may be: PostgreSQL sends the log to every
-/// standby before the chosen ones have answered, and a standby shows what it has replayed.
+/// Checks that every value that was read is in the final list, at the same position. In asynchronous mode it may be lost with its
+/// write. In a synchronous mode an unacknowledged value that a standby showed may be lost: PostgreSQL sends WAL to every standby before
+/// the synchronous ones have confirmed it, and a standby shows what it has replayed.
 fn vanished(
     history: &History,
     final_state: &FinalState,
@@ -182,7 +182,7 @@ fn vanished(
                 Some(OperationOutcome::Failed) => {
                     wrong.push(format!("{value} of a failed transaction, by {call:?}"))
                 }
-                None => wrong.push(format!("{value}, which nobody wrote, by {call:?}")),
+                None => wrong.push(format!("{value}, which no client wrote, by {call:?}")),
                 _ if known.contains(value) => {
                     wrong.push(format!("{value} elsewhere in list {key}, by {call:?}"));
                 }

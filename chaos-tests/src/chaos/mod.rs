@@ -1,4 +1,4 @@
-//! Chaos: faults at random on a real cluster in a network of its own, clients that remember, and a verdict.
+//! Chaos testing: random faults on a real cluster in an isolated network, clients that record their history, and a checker.
 //!
 //! ```text
 //!   seed -> schedule -+            +-> history --+
@@ -8,14 +8,14 @@
 //!   network disk freezer           watch ----> report
 //! ```
 //!
-//! - `testbed`: three nodes around a switch, each with a disk and a control group; this program lives among the clients.
-//! - `fault`: names; `inject_*` make one happen and return with the proof; an `UndoStep` undoes it.
-//! - `load*`: the clients. What they were told is in `history`, with times of the boot-time clock.
+//! - `testbed`: three nodes around a switch, each with a disk and a control group; this program runs in the clients' namespace.
+//! - `fault`: names; `inject_*` inject one and return its evidence; an `UndoStep` undoes it.
+//! - `load*`: the clients. Their operations are in `history`, with times of the boot-time clock.
 //! - `production`: TLS, proxy, virtual IP, archive, subscriber, second site, operator; and the audit of every copy.
 //! - `verdict`, `losses`, `serial`, `registers`: the oracle, pure functions of the history, the final state and the faults.
 //!
-//! Invariants: nothing is decided by chance but from the seed; a fault that hit nothing is never counted; an answer
-//! that did not come is unknown, and of the unknown nothing is demanded.
+//! Invariants: all random choices derive from the seed; a fault without effect is never counted; an operation without a response has an
+//! unknown outcome, and either result is accepted.
 //!
 //! Caveats: one kernel, so one boot-time clock for all nodes; a seed repeats the schedule, not the cluster's state at
 //! that moment. Entering a testbed moves the calling thread into other namespaces for good.

@@ -48,7 +48,7 @@ impl Netns {
         })
     }
 
-    /// Runs a command in it to its end; its output, or what it complained about.
+    /// Runs a command in it, and returns its output; the error contains its standard error.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String, Error> {
         self.feed(program, arguments, "")
     }
@@ -65,7 +65,7 @@ impl Netns {
             .spawn(command)
             .map_err(|error| format!("{program}: {error}"))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A command that does not read its input has ended, and says so below.
+            // A command that does not read its input has exited, which is reported below.
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child

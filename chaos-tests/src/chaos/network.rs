@@ -3,15 +3,15 @@
 //! ```text
 //!   node1   node2   node3   clients      one namespace each, eth0 = 10.77.0.x
 //!     |n0     |n1     |n2     |
-//!     b0      b1      b2      |        a bridge of two ports each; or a slow cable in its place
+//!     b0      b1      b2      |        a bridge of two ports each; or a delayed link in its place
 //!     |m0     |m1     |m2     |
 //!     |p0     |p1     |p2     |pc
 //!     +-------+---+---+-------+
 //!              switch (bridge br0, nft)
 //! ```
 //!
-//! No namespace has a name, so runs overlap and nothing is left when the last process is gone. A cut is an nft table of
-//! its own in the switch: no node can notice how it is made. Its counters are the witness.
+//! Namespaces are anonymous, so runs may overlap and nothing outlives the last process. Each cut is a separate nft table in the switch,
+//! invisible to the nodes. Its counters are the evidence.
 
 use crate::chaos::Error;
 use crate::chaos::delayed_link::{Delay, DelayedLink};
@@ -28,7 +28,7 @@ pub const CLIENTS: &str = "10.77.0.100/32";
 /// A node's interface for the virtual IP; see [`Network::add_client_link`].
 pub const CLIENT_INTERFACE: &str = "eth1";
 
-/// Who sits at a port of the switch.
+/// A port of the switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
     /// The node with this index.
@@ -54,21 +54,21 @@ impl Port {
     }
 }
 
-/// What becomes of the packets.
+/// Which packets are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketLoss {
     /// All are lost.
     All,
-    /// So many of a hundred are lost.
+    /// This percentage is lost.
     Percent(u8),
-    /// What is more than so many bytes a second is lost.
+    /// Traffic above this many bytes a second is lost.
     Above(u32),
-    /// Those of more than so many bytes are lost, as with a wrong MTU.
+    /// Those of more than this many bytes are lost, as with a wrong MTU.
     LargerThan(u16),
 }
 
 impl PacketLoss {
-    /// The condition under which a packet is dropped, as nft says it.
+    /// The condition under which a packet is dropped, in nft syntax.
     fn condition(self) -> String {
         match self {
             Self::All => String::new(),
@@ -82,18 +82,18 @@ impl PacketLoss {
 /// One direction that is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Direction {
-    /// From here,
+    /// The sender.
     pub from: Port,
-    /// to there,
+    /// The receiver.
     pub to: Port,
-    /// all packets, or only those of TCP from this port.
+    /// If set, only TCP packets from this port are affected.
     pub source_port: Option<u16>,
-    /// How much of it.
+    /// Which of the packets are dropped.
     pub loss: PacketLoss,
 }
 
 impl Direction {
-    /// Everything from here to there.
+    /// All traffic in one direction.
     pub fn one(from: Port, to: Port) -> Self {
         Self {
             from,
@@ -109,7 +109,7 @@ impl Direction {
     }
 }
 
-/// The switch with everybody at it.
+/// The switch, and the namespaces connected to it.
 pub struct Network {
     switch: Netns,
     nodes: Vec<Arc<Netns>>,
@@ -117,7 +117,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network for so many nodes. Needs root; the error says what is missing.
+    /// A network for this many nodes. Needs root; the error names what is missing.
     pub fn new(count: usize) -> Result<Self, Error> {
         let switch = Netns::new()?;
         switch.run("ip", &["link", "add", "br0", "type", "bridge"])?;
@@ -216,7 +216,7 @@ impl Network {
             .map(drop)
     }
 
-    /// A pair of devices, of which the other is named so.
+    /// Creates a veth pair; `other` describes the peer.
     fn link(&self, device: &str, other: &[&str]) -> Result<(), Error> {
         let add = ["link", "add", device, "type", "veth", "peer"];
         self.switch.run("ip", &[&add, other].concat()).map(drop)
@@ -231,7 +231,7 @@ impl Network {
         Ok(())
     }
 
-    /// Connects it by a slow cable instead, until that is dropped and `connect_directly` is called.
+    /// Connects it through a delayed link instead, until that is dropped and `connect_directly` is called.
     pub fn connect_with_delay(&self, i: usize, delay: Delay) -> Result<DelayedLink, Error> {
         let [near, far] = link_devices(i);
         for end in [&near, &far] {
@@ -240,12 +240,12 @@ impl Network {
         DelayedLink::new(&self.switch, [&near, &far], delay)
     }
 
-    /// Where a node lives.
+    /// The namespace of a node.
     pub fn node(&self, i: usize) -> Arc<Netns> {
         Arc::clone(&self.nodes[i])
     }
 
-    /// Moves the calling thread among the clients.
+    /// Moves the calling thread into the clients' namespace.
     pub fn join_clients(&self) -> Result<(), Error> {
         self.clients.enter()
     }
@@ -256,7 +256,7 @@ impl Network {
         self.heal("probe")
     }
 
-    /// Cuts these ways under this name.
+    /// Cuts these directions under this name.
     pub fn cut(&self, name: &str, directions: &[Direction]) -> Result<(), Error> {
         let mut text = format!(
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
@@ -275,7 +275,7 @@ impl Network {
         self.switch.feed("nft", &["-f", "-"], &text).map(drop)
     }
 
-    /// How many packets a cut has swallowed so far, for each of its ways.
+    /// How many packets a cut has dropped so far, for each of its directions.
     pub fn dropped_packets(&self, name: &str) -> Result<Vec<u64>, Error> {
         let text = self.switch.run("nft", &["list", "table", "bridge", name])?;
         Ok(text
@@ -299,7 +299,7 @@ impl Network {
     }
 }
 
-/// The ends of a node's cable: its own, and that at its port of the switch.
+/// The two devices of a node's link: on its side, and on that of the switch.
 fn link_devices(i: usize) -> [String; 2] {
     [format!("n{i}"), format!("m{i}")]
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 const SOURCE: &str = include_str!("preload.c");
 
-/// The switch of one node.
+/// Controls the library on one node.
 pub struct Preload {
     library: PathBuf,
     marks: PathBuf,
@@ -24,7 +24,7 @@ impl Preload {
         Ok(library)
     }
 
-    /// A switch whose marks lie in this directory, which is made.
+    /// Creates the directory for the marker files that control the library.
     pub fn new(library: PathBuf, marks: PathBuf) -> Result<Self, Error> {
         fs::create_dir_all(&marks)?;
         fs::write(marks.join("clock"), [0; 24])?;
@@ -47,7 +47,7 @@ impl Preload {
         &self.library
     }
 
-    /// Where they look, as the library's variable `PRELOAD_DIR` says it.
+    /// The directory of the marker files, for the variable `PRELOAD_DIR`.
     pub fn marks(&self) -> &Path {
         &self.marks
     }
@@ -62,12 +62,12 @@ impl Preload {
         created.map_err(Error::from)
     }
 
-    /// How many have failed.
+    /// The number of syncs that have failed.
     pub fn refused(&self, program: &str) -> u64 {
         fs::metadata(self.marks.join(program)).map_or(0, |meta| meta.len())
     }
 
-    /// Syncs are syncs again.
+    /// Lets this program's syncs succeed again.
     pub fn end(&self, program: &str) {
         let _ = fs::remove_file(self.marks.join(program));
     }

@@ -1,10 +1,10 @@
-//! Registers: one value for each version, and versions that never go back for whoever looks later.
+//! Checks registers: each version has one value, and a later operation never sees an earlier version.
 
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{OperationOutcome, RegisterOp};
 use std::collections::{BTreeMap, HashMap};
 
-/// What is wrong. Where commits may be lost, each timeline is a world of its own.
+/// Returns the violations. Where commits may be lost, each timeline is checked separately.
 pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
     let mut groups: BTreeMap<(i64, i32), Vec<&RegisterOp>> = BTreeMap::new();
     for op in ops
@@ -121,7 +121,7 @@ mod tests {
             ),
             1
         );
-        // Another timeline may have lost the newest, but then it is another world.
+        // Another timeline may have lost the newest version, but is then checked separately.
         let late = op(4, 5, 2, None, (10, 1));
         assert_eq!(wrong(&[first.clone(), second.clone(), late.clone()], true), 0);
         assert_eq!(wrong(&[first, second, late], false), 1);

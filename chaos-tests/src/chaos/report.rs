@@ -1,4 +1,4 @@
-//! One page that shows a run: verdict, time line of faults, roles and commits, and every number.
+//! The HTML report of a run: the verdict, a chart of faults, roles and commits, and all counts.
 
 use crate::chaos::run::Run;
 use crate::chaos::testbed::seconds;
@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 /// Width of the time line.
 const WIDTH: f64 = 1_200.0;
-/// Left of it stand the names.
+/// Width of the labels on its left.
 const LEFT: f64 = 150.0;
 /// Height of a bar's line.
 const LINE: f64 = 18.0;

@@ -29,12 +29,12 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// Whether one of `of` equal chances came.
+    /// Returns true with a probability of 1 in `of`.
     pub fn one_in(&mut self, of: u64) -> bool {
         self.below(of) == 0
     }
 
-    /// One of these, of which there must be some.
+    /// A random element of a nonempty slice.
     pub fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         let index = usize::try_from(self.below(u64::try_from(all.len()).unwrap())).unwrap();
         &all[index]

@@ -19,21 +19,21 @@ use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// After the last fault everybody must be back within this time.
+/// After the last fault all nodes must recover within this time.
 const HEALTH_S: u64 = 60;
-/// A standby may take so long to replay the last commit.
+/// Time limit for a standby to replay the last commit.
 const REPLAY_NS: u64 = 20_000_000_000;
-/// A busy primary may take so long to say that it is one.
+/// Time limit for a busy primary to report its role.
 const RESPONSE_NS: u64 = 20_000_000_000;
-/// Rows that show that writes flow.
+/// Rows that show that writes succeed.
 const MIN_WRITES: usize = 20;
 
-/// What a run is made of.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Seed of the schedule.
     pub seed: u64,
-    /// How long faults come.
+    /// For how long faults are injected.
     pub length: Duration,
     /// How commits are acknowledged.
     pub mode: Mode,
@@ -43,7 +43,7 @@ pub struct Plan {
     pub actions: Vec<Action>,
     /// Length of a lease.
     pub ttl_ms: u64,
-    /// Whether every step is told on standard error.
+    /// Whether every step is printed to standard error.
     pub verbose: bool,
     /// The major version that an operator upgrades to meanwhile.
     pub upgrade: Option<u32>,
@@ -51,23 +51,23 @@ pub struct Plan {
     pub is_soak: bool,
 }
 
-/// What came of it.
+/// The result of a run.
 pub struct Run {
     /// Seed of the schedule.
     pub seed: u64,
     /// How commits were acknowledged.
     pub mode: Mode,
-    /// Begin of the load.
+    /// Start of the load.
     pub started: u64,
     /// End of the load.
     pub ended: u64,
-    /// What happened.
+    /// The faults that took effect.
     pub faults: Vec<UndoneFault>,
-    /// Faults this machine cannot make, with the reason.
+    /// Faults that this machine does not support, with the reason.
     pub skipped: Vec<String>,
     /// Faults that hit nothing.
     pub missed: Vec<String>,
-    /// What was seen of the nodes.
+    /// The observed states of the nodes.
     pub samples: Vec<Sample>,
     /// The resources of the nodes in a soak run.
     pub resources: Vec<soak::Sample>,
@@ -81,7 +81,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Whether no promise was broken.
+    /// Whether no guarantee was violated.
     pub fn has_passed(&self) -> bool {
         self.verdict.violations.is_empty()
     }
@@ -111,7 +111,7 @@ impl Run {
         )
     }
 
-    /// What was said when a fault was undone.
+    /// The messages from undoing a fault.
     pub fn undo_messages(&self, healed: &UndoneFault) -> String {
         let of_it = self
             .undo_messages
@@ -124,7 +124,7 @@ impl Run {
     }
 }
 
-/// The faults of a plan that this machine can make, and why not the others.
+/// The faults of a plan that this machine supports, and the reasons for skipping the others.
 pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
     let mut skipped = Vec::new();
     let can = |fault: &&Fault| match fault.needs().and_then(|tool| testbed.missing.get(&tool)) {
@@ -142,7 +142,7 @@ pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>)
     (kinds, skipped)
 }
 
-/// Runs a plan in a testbed. `ends_early` becomes true when somebody wants it over.
+/// Runs a plan in a testbed. Setting `ends_early` interrupts it.
 pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
     let (mut kinds, mut skipped) = possible(testbed, &plan.kinds);
     if plan.upgrade.is_some() {
@@ -290,14 +290,14 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     })
 }
 
-/// Reads what is there, checks it, and compares the nodes.
+/// Reads the final state, checks it, and compares the nodes.
 pub async fn check_final_state(
     testbed: &mut Testbed,
     history: &crate::chaos::history::History,
     faults: &[UndoneFault],
     plan: &Plan,
 ) -> Result<Verdict, Error> {
-    // Whoever waited for health before has it; whoever did not get it is checked all the same.
+    // The state is checked even if the cluster did not become healthy.
     let _ = testbed.await_health(5).await;
     let end = boot_ns() + RESPONSE_NS;
     let primary = loop {
@@ -336,7 +336,7 @@ pub async fn check_final_state(
     Ok(verdict)
 }
 
-/// The faults under way.
+/// Injects faults, and tracks the active ones.
 struct Injector<'a> {
     testbed: &'a mut Testbed,
     checks_availability: bool,
@@ -431,7 +431,7 @@ impl Injector<'_> {
         is_healthy
     }
 
-    /// Injects a fault into a healthy cluster, undoes it, and demands that the cluster becomes healthy again.
+    /// Injects a fault into a healthy cluster, undoes it, and requires that the cluster becomes healthy again.
     async fn inject_alone(&mut self, entry: &Entry, operator: Option<&Operator>) {
         let name = entry.fault.name();
         let _suspended = self.quiesce(operator).await;

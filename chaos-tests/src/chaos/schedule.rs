@@ -1,25 +1,25 @@
-//! What happens when: made from the seed alone, before anything runs.
+//! The schedule of faults, derived from the seed before the run starts.
 
 use crate::chaos::fault::Fault;
 use crate::chaos::rng::Rng;
 
-/// Calm before the first fault, milliseconds.
+/// The time before the first fault, in milliseconds.
 const WARM_UP_MS: u64 = 4_000;
 
-/// One fault to come.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// When, in milliseconds after the load has started.
     pub at_ms: u64,
-    /// Which.
+    /// The kind of fault.
     pub fault: Fault,
     /// How long until it is undone.
     pub hold_ms: u64,
-    /// Chooses where the fault's name leaves a choice.
+    /// Selects among the fault's targets and variants.
     pub pick: u64,
 }
 
-/// Faults for so many milliseconds. Each kind comes once before one comes a second time.
+/// Generates a schedule of this length. Every kind occurs once before any is repeated.
 pub fn generate(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
     let mut rng = Rng::new(seed);
     let mut entries = Vec::new();
@@ -46,7 +46,7 @@ pub fn generate(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
             hold_ms,
             pick: rng.next_u64(),
         });
-        // One in four comes while the last one lasts.
+        // One in four overlaps the previous one.
         at_ms += if rng.one_in(4) {
             hold_ms / 2
         } else {

@@ -1,4 +1,4 @@
-//! Strict serializability of transactions on lists: who must come before whom, and whether that goes round in a circle.
+//! Checks strict serializability of transactions on lists, by searching their dependency graph for cycles.
 //!
 //! A list that is only ever appended to tells its own history: the order of its values is the order of the transactions
 //! that appended them, and a read shows exactly which of them came before it. That gives the edges
@@ -6,8 +6,8 @@
 //! - `ww`: appended before, `wr`: was read by, `rw`: read before this was appended,
 //! - `rt`: was over before the other began (through one node per moment, so that there are few).
 //!
-//! A history is strictly serializable exactly when these edges make no circle, if the whole order of each list is
-//! known. serial_test.rs compares this with trying all orders.
+//! A history is strictly serializable exactly when these edges make no cycle, if the whole order of each list is known. serial_test.rs
+//! compares this with trying all orders.
 
 use crate::chaos::history::{ListTxn, OperationOutcome, Step};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -24,8 +24,8 @@ enum Dependency {
     Time,
 }
 
-/// What is wrong with these transactions, given the order of the lists; nothing when it is empty. Where the orders are
-/// not `complete`, a value that they lack says nothing.
+/// Returns the violations in these transactions, given the order of the lists. Unless the orders are `complete`, a missing value proves
+/// nothing.
 pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut writer: HashMap<i64, usize> = HashMap::new();
@@ -82,7 +82,7 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
     wrong
 }
 
-/// Whether a transaction is part of what happened: it was acknowledged, or its effect is there.
+/// Whether a transaction has committed: it was acknowledged, or its effect is visible.
 fn takes_part(txn: &ListTxn, known: &HashSet<i64>) -> bool {
     let is_there = |step: &Step| matches!(step, Step::Append(_, value) if known.contains(value));
     match txn.call.outcome {
@@ -92,7 +92,7 @@ fn takes_part(txn: &ListTxn, known: &HashSet<i64>) -> bool {
     }
 }
 
-/// A transaction's own values stand in the order in which it appended them.
+/// Checks that a transaction's values appear in the order in which it appended them.
 fn own_order(txn: &ListTxn, orders: &Orders, wrong: &mut Vec<String>) {
     let mut last: BTreeMap<i64, usize> = BTreeMap::new();
     for step in &txn.steps {
@@ -156,7 +156,7 @@ fn reads(
     wrong
 }
 
-/// The end of a list, for people.
+/// The end of a list, for messages.
 fn tail(list: &[i64]) -> String {
     format!(
         "[..{} values.. {:?}]",
@@ -184,7 +184,7 @@ fn describe(cycle: &[(usize, Dependency)], txns: &[&ListTxn]) -> String {
     format!("a circle: {}", steps.collect::<Vec<_>>().join(" "))
 }
 
-/// Who must come before whom.
+/// The dependency graph.
 struct Graph {
     after: Vec<Vec<(usize, Dependency)>>,
 }
@@ -202,7 +202,7 @@ impl Graph {
         }
     }
 
-    /// Nodes for moments: what was over before a moment comes before what began after it.
+    /// Adds a node for each point in time, which orders what ended before it ahead of what began after it.
     fn add_time(&mut self, txns: &[&ListTxn], counts: &[bool]) {
         let mut ends: Vec<(u64, usize)> = txns
             .iter()
@@ -227,7 +227,7 @@ impl Graph {
         }
     }
 
-    /// One short circle of every knot.
+    /// One short cycle of every strongly connected component.
     fn cycles(&self) -> Vec<Vec<(usize, Dependency)>> {
         let components = self.components();
         components
@@ -278,7 +278,7 @@ impl Graph {
         components
     }
 
-    /// A shortest circle through the first node of a knot.
+    /// A shortest cycle through the first node of a component.
     fn shortest(&self, component: &[usize]) -> Vec<(usize, Dependency)> {
         let inside: HashSet<usize> = component.iter().copied().collect();
         let start = component.iter().copied().min().unwrap();

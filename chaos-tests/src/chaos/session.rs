@@ -1,4 +1,4 @@
-//! A client's connection: found as clients find the primary, or pinned to a node; it hears the server's warnings.
+//! A client's connection, to the current primary or to a fixed node. It counts the server's warnings.
 
 use crate::chaos::history::{Call, OperationOutcome};
 use crate::chaos::network;
@@ -13,9 +13,9 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Row, Statement};
 
-/// A server that does not accept and greet a client within this time is passed over.
+/// A server that does not complete a login within this time is skipped.
 const CONNECT_DEADLINE: Duration = Duration::from_millis(1_000);
-/// A statement without an answer for so long is given up.
+/// The statement timeout.
 const STATEMENT_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Timeline and position of a server that accepts writes; an error on one that does not.
@@ -24,12 +24,12 @@ pub const STAMP: &str = concat!(
     ", (pg_current_wal_lsn() - '0/0')::bigint"
 );
 
-/// Where a client goes.
+/// Where a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// Wherever `GET /primary` says yes.
+    /// To the node at which `GET /primary` succeeds.
     Primary,
-    /// To this node, whatever it is.
+    /// To this node, regardless of its role.
     Node(usize),
 }
 
@@ -37,7 +37,7 @@ pub enum Destination {
 pub struct Session {
     /// The connection itself.
     pub client: Client,
-    /// Where it leads.
+    /// The node that it is connected to.
     pub node: usize,
     task: JoinHandle<()>,
     unreplicated: Arc<AtomicU64>,
@@ -45,14 +45,14 @@ pub struct Session {
 
 /// How an operation failed.
 pub enum Failure {
-    /// The server said why.
+    /// The server returned an error.
     Server(Error),
     /// No answer in time.
     Timeout,
 }
 
 impl Failure {
-    /// What has become of a commit that ended so.
+    /// The outcome of a commit that failed in this way.
     pub fn of_commit(&self) -> OperationOutcome {
         let Self::Server(error) = self else {
             return OperationOutcome::Unknown;
@@ -76,7 +76,7 @@ fn is_certain(code: &SqlState) -> bool {
 }
 
 impl Session {
-    /// Connects, or says nothing.
+    /// Connects; returns `None` on failure.
     pub async fn open(destination: Destination, apis: &[RestApi]) -> Option<Self> {
         match destination {
             Destination::Node(node) => Self::connect(node).await,
@@ -117,7 +117,7 @@ impl Session {
         })
     }
 
-    /// How often the server has said that it did not wait for a standby.
+    /// How often the server has warned that it did not wait for a standby.
     pub fn unreplicated(&self) -> u64 {
         self.unreplicated.load(Ordering::SeqCst)
     }

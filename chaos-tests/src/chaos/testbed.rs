@@ -27,7 +27,7 @@ use std::time::Duration;
 /// Nodes of a testbed, unless its options name their sites.
 pub const NODES: usize = 3;
 
-/// A cluster grows from empty directories within this time.
+/// Time limit for bootstrapping a cluster.
 const STARTUP_NS: u64 = STARTUP_S * 1_000_000_000;
 
 /// What a fault may need of the machine.
@@ -63,7 +63,7 @@ pub enum Profile {
     },
 }
 
-/// The testbed. Dropping it ends and removes everything.
+/// The testbed. Dropping it stops and removes everything.
 pub struct Testbed {
     /// What surrounds the cluster in the production profile. It uses the cluster's directory, so it is dropped first.
     pub production: Option<Production>,
@@ -75,17 +75,17 @@ pub struct Testbed {
     pub missing: BTreeMap<Tool, String>,
     /// Nodes whose processes a fault holds down.
     pub held: Vec<bool>,
-    /// Daemons that ended by themselves: when, which, how.
+    /// Daemons that exited by themselves: time, node and reason.
     pub daemon_exits: Vec<(u64, usize, String)>,
-    /// Broken promises that were observed during a fault.
+    /// Violations that were observed during a fault.
     pub violations: Vec<String>,
     /// The factor by which a reaction may exceed its bound. Tests allow for a busy machine; `make chaos` sets 1.
     pub slack: u64,
-    /// Members that were taken out and are to come back.
+    /// Removed members that are to be added again.
     pub removed_members: Vec<RemovedMember>,
     /// Numbers the cuts.
     pub cuts: u32,
-    /// The nodes' cables, while they are slow.
+    /// The nodes' links, while they are delayed.
     pub delayed_links: Vec<DelayedLink>,
     preload: Vec<Option<Arc<Preload>>>,
     disks: Vec<Option<Weak<Disk>>>,
@@ -104,7 +104,7 @@ struct Host {
 }
 
 impl Host {
-    /// A place with nothing but a network namespace, for the node in `dir`.
+    /// A host with only a network namespace, for the node in `dir`.
     fn new(netns: Arc<Netns>, profile: Profile, prefix: &[&str], dir: &Path) -> Self {
         let copy = (profile != Profile::Bare).then(|| dir.with_file_name("matriarch"));
         if let Some(copy) = copy.as_ref().filter(|copy| !copy.exists()) {
@@ -156,10 +156,10 @@ impl NodeHost for Host {
 }
 
 impl Testbed {
-    /// Builds it and moves the calling thread among the clients: a runtime made by this thread afterwards lives there.
-    /// The error says what this machine lacks; then everything is as before, but for the thread.
+    /// Builds the testbed, and moves the calling thread into the clients' namespace, which a runtime that it creates afterwards
+    /// inherits. The error names what this machine lacks; everything but the move of the thread is then undone.
     ///
-    /// `wanted`: what is loaded into every process is so only where a fault needs it.
+    /// The preload library is loaded only if `wanted` requires it.
     pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, Error> {
         if !Uid::effective().is_root() {
             return Err("needs root".into());
@@ -286,7 +286,8 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// Starts every node and waits until all are there; the error is what a daemon said that gave up, or a portrait.
+    /// Starts every node, and waits until the cluster has converged. The error has the log of a daemon that exited, or the cluster's
+    /// diagnostics.
     pub async fn start(&mut self) -> Result<(), Error> {
         for node in &mut self.cluster.nodes {
             node.start();
@@ -342,7 +343,7 @@ impl Testbed {
             .ok_or_else(|| "no library was built".into())
     }
 
-    /// What a service manager does: a daemon that ended by itself is noted and started again.
+    /// Records and restarts daemons that have exited, as a service manager would.
     pub fn supervise(&mut self) {
         if let Some(site) = self.standby_site() {
             site.supervise();
@@ -359,7 +360,7 @@ impl Testbed {
         }
     }
 
-    /// Waits until there is one primary, everybody streams and votes; how long that took, in seconds.
+    /// Waits until the cluster has converged, and returns the elapsed seconds.
     pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, Error> {
         let started = boot_ns();
         loop {
@@ -383,14 +384,14 @@ fn build_preload(dir: &Path) -> Result<Arc<Preload>, Error> {
     Preload::new(library, dir.with_extension("preload")).map(Arc::new)
 }
 
-/// Nanoseconds as seconds, for people.
+/// Converts nanoseconds to seconds.
 #[allow(clippy::cast_precision_loss, reason = "for people")]
 pub fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
-/// Runs a test in a testbed, on a thread of its own: entering moves the thread into other namespaces. What this machine
-/// lacks for it is said, and the test is skipped.
+/// Runs a test in a testbed, on a separate thread because entering changes its namespaces. The test is reported as skipped if this
+/// machine lacks a requirement.
 pub fn in_testbed(
     options: Options,
     name: &str,

@@ -1,4 +1,4 @@
-//! An operator who upgrades to another major version while faults come, and goes back and forth whenever that is offered.
+//! An operator who runs a major upgrade during faults, and alternates between cutover and rollback whenever one is offered.
 //!
 //! In the production profile the operator follows docs/upgrade.md once instead: start, switch, a new backup, finish.
 
@@ -18,9 +18,9 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// A client's stamp is the timeline plus so many times the major version.
+/// A client's stamp is the timeline plus this many times the major version.
 const TIMELINES: i32 = 1_000_000;
-/// After so long the operator asks another node for the status. Other commands get six times as long.
+/// After this time the operator asks another node for the status. Other commands get six times as long.
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
 /// How long the operator may take to finish once the faults have ended.
 const COMPLETION: Duration = Duration::from_secs(240);
@@ -33,7 +33,7 @@ pub fn options(mut options: Options) -> Options {
     options.upgradable()
 }
 
-/// The operator at work.
+/// The running operator.
 pub struct Upgrader {
     task: JoinHandle<()>,
     /// When a version was asked to take over, and which.
@@ -125,7 +125,7 @@ impl Upgrader {
         }
     }
 
-    /// Gives no more orders. A single upgrade is completed first; the error says that it was not.
+    /// Stops issuing commands. A single upgrade is completed first; fails if it cannot be.
     pub async fn stop(&mut self) -> Result<(), Error> {
         let is_late = self.is_once && tokio::time::timeout(COMPLETION, &mut self.task).await.is_err();
         self.task.abort();

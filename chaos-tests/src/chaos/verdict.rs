@@ -1,11 +1,10 @@
-//! The oracle: what the clients were told, held against what is there in the end.
+//! The oracle: compares the clients' history with the final state.
 //!
-//! In a synchronous mode an acknowledged write exists exactly once afterwards, whatever happened. In async mode a change
-//! of primary may cost the newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked
-//! as a world of its own. Three documented limits are counted instead of being violations: what a node acknowledges in the moment
-//! in which it wakes from a freeze that stopped daemon and guard alike (without a watchdog nothing can prevent that in
-//! async mode), reads that a deposed primary answered before its lease was over, and certain reads of commits that were
-//! never acknowledged.
+//! In a synchronous mode an acknowledged write exists exactly once afterwards, whatever happened. In async mode a failover may lose the
+//! newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked separately. Three documented limits
+//! are counted instead of being violations: commits that a node acknowledges just after a freeze of both daemon and guard (in async
+//! mode only a watchdog prevents that), reads that a deposed primary served before its lease expired, and certain reads of commits that
+//! were never acknowledged.
 
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
@@ -19,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// An acknowledgement that was on its way when its server died may reach a busy client this late.
 const LATE_NS: u64 = 250_000_000;
-/// What a node that wakes up may still say before its guard sees the clock.
+/// How long a thawed node may acknowledge commits before its guard reads the clock.
 const THAW_NS: u64 = 1_000_000_000;
-/// A client without a majority is refused at the latest so long after the ttl: it sent its write after that.
+/// A node without a majority must refuse writes that are sent this long after the ttl.
 const SLACK_NS: u64 = 300_000_000;
 
 /// How commits are acknowledged.
@@ -36,7 +35,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// As the node file and the command line write it.
+    /// Parses the name that the node file and the command line use.
     pub fn from_name(name: &str) -> Option<Self> {
         match name {
             "async" | "off" => Some(Self::Async),
@@ -67,14 +66,14 @@ pub struct UndoneFault {
     pub over: u64,
 }
 
-/// What was found.
+/// The result of the checks.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// Broken promises.
+    /// Violated guarantees.
     pub violations: Vec<String>,
     /// Known limits that were seen.
     pub known_limits: Vec<String>,
-    /// Numbers for people.
+    /// Statistics for the report.
     pub counts: Vec<(String, String)>,
 }
 
@@ -95,7 +94,7 @@ impl Verdict {
         self.counts.push((what.into(), value.to_string()));
     }
 
-    /// After the last fault everybody is back within so many seconds, and writes flow.
+    /// Checks that the cluster recovered in time after the last fault, and that writes succeed.
     pub fn health(&mut self, took_s: Option<f64>, flows: bool, within_s: u64) {
         match took_s {
             Some(took) => self.count("healthy after the last fault, s", format!("{took:.1}")),
@@ -104,11 +103,12 @@ impl Verdict {
                 .push(format!("not healthy {within_s} s after the last fault")),
         }
         if !flows {
-            self.violations.push("no writes flow after the last fault".into());
+            self.violations
+                .push("no writes succeed after the last fault".into());
         }
     }
 
-    /// A daemon ends by itself only where a fault took its disk, its store or its membership. `over` is when the last one was undone.
+    /// Checks that a daemon exited only if a fault took its disk, its store or its membership. `over` is when the last one was undone.
     pub fn daemon_exits(&mut self, ends: &[(u64, usize, String)], faults: &[UndoneFault], over: u64) {
         for (at, node, why) in ends {
             let is_excused = faults.iter().any(|healed| {
@@ -267,7 +267,7 @@ fn one_writer(acknowledged: &[Call], faults: &[UndoneFault], mode: Mode, verdict
     verdict.count("timelines that took writes", timelines.len());
 }
 
-/// Acknowledged on an older timeline after the first acknowledgement on a younger one, or on another's timeline.
+/// Acknowledged on an older timeline after the first acknowledgement on a newer one, or on another's timeline.
 pub fn overlaps(acknowledged: &[Call]) -> Vec<(Call, Call)> {
     let mut firsts: BTreeMap<i32, &Call> = BTreeMap::new();
     for call in acknowledged {
@@ -293,7 +293,7 @@ pub fn overlaps(acknowledged: &[Call]) -> Vec<(Call, Call)> {
     found
 }
 
-/// Nobody without a majority accepts a write that was sent a ttl after the majority was lost.
+/// Checks that no node accepted a write that was sent more than a ttl after it lost its majority.
 fn without_majority(acknowledged: &[Call], faults: &[UndoneFault], ttl_ms: u64, verdict: &mut Verdict) {
     let mut found = Vec::new();
     for healed in faults {
@@ -416,7 +416,7 @@ fn is_visible(txn: &ListTxn, known: &HashSet<i64>) -> bool {
         .any(|step| matches!(step, Step::Append(_, value) if known.contains(value)))
 }
 
-/// The lists as each timeline knew them: the longest reading, and the end's where that goes on from it.
+/// The lists on each timeline: the longest read, extended by the final state where that continues it.
 fn orders_by_timeline(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
     let mut orders_by_timeline: BTreeMap<i32, Orders> = BTreeMap::new();
     for txn in history
@@ -447,7 +447,7 @@ fn orders_by_timeline(history: &History, final_state: &FinalState) -> BTreeMap<i
     for (timeline, on_timeline) in &mut orders_by_timeline {
         for (key, order) in on_timeline {
             let last = final_state.lists.get(key).map_or(&[][..], Vec::as_slice);
-            // What a later timeline appended is of another world.
+            // Values that a later timeline appended do not count.
             let length = last
                 .iter()
                 .position(|value| {

@@ -1,4 +1,4 @@
-//! The oracle on histories known to be wrong: each promise is seen to fail.
+//! Tests that the oracle detects a violation of each guarantee.
 
 use super::*;
 use crate::chaos::history::{StandbyRead, Total, Transfer};

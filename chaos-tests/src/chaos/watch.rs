@@ -1,4 +1,4 @@
-//! What each node says of itself, looked at several times a second, for the report.
+//! Samples the state that each node reports, several times a second, for the report.
 
 use crate::cluster::TestCluster;
 use crate::rest::RestApi;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// How often it is looked.
+/// The sampling interval.
 const PERIOD: Duration = Duration::from_millis(250);
 
 /// What a node looks like from the clients.
@@ -16,17 +16,17 @@ const PERIOD: Duration = Duration::from_millis(250);
 pub enum ClientView {
     /// Writers are sent here.
     Serving,
-    /// It calls itself primary and is not open.
+    /// It reports the primary role, but does not accept writers.
     Closed,
     /// A standby that streams.
     Streaming,
-    /// Something else runs.
+    /// Any other state.
     Other,
     /// No answer.
     Unreachable,
 }
 
-/// One look at one node.
+/// One observation of one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// When.
@@ -41,14 +41,14 @@ pub struct Sample {
     pub answered_at: u64,
 }
 
-/// The watch while it goes on.
+/// The running sampler.
 pub struct Watch {
     samples: Arc<Mutex<Vec<Sample>>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Watch {
-    /// Looks from now on.
+    /// Starts sampling.
     pub fn start(cluster: &TestCluster) -> Self {
         let samples = Arc::new(Mutex::new(Vec::new()));
         let tasks = cluster.data_nodes().iter().enumerate().map(|(node, watched)| {
@@ -79,7 +79,7 @@ impl Watch {
         }
     }
 
-    /// Ends it and hands over what was seen.
+    /// Stops, and returns the samples.
     pub fn stop(self) -> Vec<Sample> {
         self.tasks.iter().for_each(JoinHandle::abort);
         std::mem::take(&mut self.samples.lock().unwrap())

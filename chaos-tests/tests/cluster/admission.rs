@@ -1,4 +1,4 @@
-//! The proxy admits whom PostgreSQL would. The oracle is a direct connection from the same address.
+//! The proxy admits the same logins as PostgreSQL. The oracle is a direct connection from the same address.
 
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::addresses::POSTGRES_PORT;

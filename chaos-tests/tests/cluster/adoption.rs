@@ -1,4 +1,4 @@
-//! A database that was there before: its primary founds the cluster and its standbys follow, without a copy or a restart.
+//! Adoption of existing servers: the primary bootstraps the cluster and its standbys follow, without a clone or a restart.
 
 use crate::FAILOVER_S;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
@@ -70,12 +70,12 @@ fn unmanaged_standby(node: &Node, of: &Node) {
     plain::start(&node.data_dir(), "");
 }
 
-/// Waits until `observer` says that it waits for `missing`, and how a person goes on without that one.
+/// Waits until `observer` reports that it waits for `missing`, with a hint on how to continue without it.
 async fn await_bootstrap_blocked_by(cluster: &TestCluster, observer: usize, missing: usize) {
     let (ip, port) = cluster.nodes[missing].peer_addr();
     let words = format!("bootstrap --without {ip}:{port}`");
     cluster
-        .until("the nodes say whom they wait for", STARTUP_S, async || {
+        .until("the nodes report the missing node", STARTUP_S, async || {
             let reason = cluster.nodes[observer].rest.explain("/standing/reason").await;
             reason.is_some_and(|text| text.contains(&words))
         })
@@ -110,7 +110,7 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
             )
         })
         .to_vec();
-    // The standby's node alone founds nothing, with an empty one neither, while the primary runs on without a daemon.
+    // While the primary runs without a daemon, the standby's node does not bootstrap, alone or with an empty node.
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     await_bootstrap_blocked_by(&cluster, 0, 1).await;
@@ -122,7 +122,7 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
     assert_eq!(
         cluster.await_converged(STARTUP_S).await,
         1,
-        "the primary founds the cluster"
+        "the primary bootstraps the cluster"
     );
     for (i, (pid, inode_before)) in before.iter().enumerate() {
         assert_eq!(
@@ -178,7 +178,7 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
     );
 }
 
-/// Programs of PostgreSQL of which `postgres -C` takes as long as on a machine that is busy with something else.
+/// PostgreSQL binaries whose `postgres -C` is as slow as on a busy machine.
 fn slow_programs(node: &Node) -> String {
     let (real, slow) = (plain::bin_dir(), node.dir.join("bin"));
     std::fs::create_dir(&slow).unwrap();
@@ -201,7 +201,7 @@ fn slow_programs(node: &Node) -> String {
 async fn a_primary_that_answers_slowly_wins_over_an_empty_directory() {
     let mut cluster = TestCluster::new(3, Options::long_lease());
     unmanaged_primary(&cluster.nodes[1]).await;
-    // Its commits wait for a standby that is away.
+    // Its commits wait for a standby that is down.
     for statement in [
         "ALTER SYSTEM SET synchronous_standby_names = 'absent'",
         "SELECT pg_reload_conf()",
@@ -279,7 +279,7 @@ async fn an_adopted_standby_is_synchronous_even_after_losing_its_raft_directory(
         cluster.nodes[1].postgres.sql(&insert).await.unwrap();
     }
     cluster.nodes[1].kill_all();
-    // It lets nobody in before another one has what it has.
+    // It accepts no clients until a standby has received all its WAL.
     let name = cluster.nodes[0].name.clone();
     cluster
         .until("the standby is elected", FAILOVER_S, async || {
@@ -341,13 +341,13 @@ async fn patroni_data_directories_are_adopted_with_their_dynamic_configuration()
     assert_eq!(
         cluster.await_converged(STARTUP_S).await,
         2,
-        "the former primary goes on"
+        "the former primary keeps its role"
     );
     let after: Vec<_> = cluster.nodes.iter().map(inode).collect();
     assert_eq!(before, after, "data was copied");
     let config: serde_json::Value = serde_json::from_str(&cluster.get_latest(0, "/config").await).unwrap();
     assert_eq!(config["maximum_lag_on_failover"], 4711);
-    // What the node file says in words that Patroni does not know holds.
+    // Settings in the node file that Patroni does not know still apply.
     assert_eq!(config["ttl"], 2);
     let (status, text) = cluster.nodes[0]
         .rest
@@ -399,7 +399,7 @@ async fn a_server_on_another_port_is_refused_and_left_running() {
     assert_eq!(
         cluster.nodes[0].postgres.postmaster_pid(),
         pid,
-        "somebody else's server was stopped"
+        "a foreign server was stopped"
     );
     plain::stop(&cluster.nodes[0].data_dir());
 }
@@ -429,7 +429,7 @@ async fn a_configuration_outside_the_data_directory_stays_there() {
         &data,
         &format!("-c config_file={}/postgresql.conf", etc.display()),
     );
-    // Without the right key it is refused, and the sentence names the key.
+    // Without the right key it is refused, and the message names the key.
     cluster.nodes[0].start();
     let hint = format!("set postgresql.config_dir: {}", etc.display());
     cluster

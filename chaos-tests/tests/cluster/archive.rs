@@ -128,7 +128,7 @@ async fn sql(node: &Node, statement: &str) -> String {
     node.postgres.sql(statement).await.unwrap()
 }
 
-/// Commits so many rows and completes the segment; returns its name.
+/// Commits this many rows and completes the segment; returns its name.
 async fn write(node: &Node, rows: usize) -> String {
     sql(
         node,

@@ -1,4 +1,4 @@
-//! Copies of the data from a backup store: a new replica, and the whole cluster as it was before a mistake.
+//! Restores from a backup repository: a new replica, and point-in-time recovery of the cluster.
 
 use crate::{RETURN_S, matriarch};
 use matriarch_chaos::cluster::{chown_to_postgres, postgres_ids};
@@ -12,7 +12,7 @@ use std::process::Command;
 const PGBACKREST: &str = "[global]\nrepo1-path={repo}\nrepo1-retention-full=2\nlog-level-file=off\nlog-level-console=warn\n\
      lock-path={dir}/lock\nspool-path={dir}/spool\nstart-fast=y\nprocess-max=1\n[main]\n{all}";
 
-/// Replicas come from the store, and every server archives its log there.
+/// Replicas are created from the repository, and every server archives its WAL there.
 fn with_store() -> Options {
     let command = "pgbackrest --config={dir}/pgbackrest.conf --stanza=main";
     Options {
@@ -97,7 +97,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     pgbackrest(&dir, &["--backup-standby", "--type=full", "backup"]).await;
     configure_store(&cluster, primary, &[primary]);
 
-    // A replica is made anew from it.
+    // A replica is reinitialized from it.
     let rebuilt = others[1];
     let (file, name) = (cluster.nodes[rebuilt].file(), cluster.nodes[rebuilt].name.clone());
     let scope = cluster.patroni_field(rebuilt, "/patroni/scope").await;
@@ -171,7 +171,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     assert_eq!(code, 0, "{printed}");
     cluster
         .until(
-            "the others' data is not given up without a word",
+            "the others' data is not discarded without consent",
             STARTUP_S,
             async || {
                 reason()

@@ -1,4 +1,4 @@
-//! Things people do by mistake or malice: refused with one clear sentence, and nothing touched.
+//! Invalid or malicious input is refused with a clear message, and changes nothing.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::node::matriarch_binary;
@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-/// Waits until the daemon of a node has given up, and demands exit code 1 and a sentence that names `expected`.
+/// Waits until a node's daemon exits, and asserts exit code 1 and a message that contains `expected`.
 async fn assert_refusal(cluster: &mut TestCluster, node: usize, expected: &str) {
     let status = cluster.nodes[node].await_exit().await;
     assert_eq!(status.code(), Some(1), "exit status {status}");
@@ -205,7 +205,7 @@ async fn garbage_on_the_ports_closes_the_connection_and_does_nothing_else() {
     assert!(cluster.nodes[primary].exit().is_none(), "the daemon ended");
     assert_eq!(cluster.await_converged(20).await, primary);
     let output = cluster.nodes[primary].log().lines().count() - lines;
-    // One line for each that sent something and one for each silent connection, plus what the daemon says anyway.
+    // One line for each connection, whether it sent anything or not, plus the daemon's usual messages.
     assert!(
         output <= sent + 50 + 40,
         "{output} log lines for {sent} connections"

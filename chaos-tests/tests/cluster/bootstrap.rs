@@ -50,7 +50,7 @@ async fn three_empty_nodes_started_in_reverse_with_delays_bootstrap_one_primary(
     bootstrap_in_order([2, 1, 0], Duration::from_millis(1500)).await;
 }
 
-/// Runs the program on the machine of a node as a person does, who types this; whether it succeeded, and what it said.
+/// Runs a command on a node with this standard input. Returns whether it succeeded, and its output.
 async fn matriarch(cluster: &TestCluster, node: usize, words: &[&str], typed: &str) -> (bool, String) {
     let mut command = tokio::process::Command::new(matriarch_binary());
     command.arg("-c").arg(cluster.nodes[node].file()).args(words);
@@ -59,7 +59,7 @@ async fn matriarch(cluster: &TestCluster, node: usize, words: &[&str], typed: &s
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // It may have ended without a question.
+    // It may have exited without prompting.
     let _ = child.stdin.take().unwrap().write_all(typed.as_bytes()).await;
     let output = child.wait_with_output().await.unwrap();
     let text = [output.stdout, output.stderr].concat();
@@ -85,7 +85,7 @@ async fn one_node_cannot_bootstrap_and_two_of_three_need_operator_confirmation()
     let absent = format!("{ip}:{port}");
     let without = format!("bootstrap --without {absent}");
     cluster
-        .until("`list` says whom they wait for", STARTUP_S, async || {
+        .until("`list` shows the missing node", STARTUP_S, async || {
             matriarch(&cluster, 2, &["list"], "").await.1.contains(&without)
         })
         .await;

@@ -1,4 +1,4 @@
-//! The operator's own scripts: told what became of PostgreSQL, asked before a promotion, run in a new cluster.
+//! User scripts: callbacks on state changes, the check before a promotion, and those that run after bootstrap.
 
 use crate::FAILOVER_S;
 use crate::members::matriarch;
@@ -26,7 +26,7 @@ fn recorded_calls(node: &Node) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Writes down every callback and script with its arguments.
+/// Records every call of a callback or script, with its arguments.
 fn record_calls(node: &Node) {
     let note = script(
         node,
@@ -43,7 +43,7 @@ fn record_calls(node: &Node) {
 async fn await_calls(cluster: &TestCluster, node: usize, what: &str) {
     cluster
         .until(
-            &format!("{} is told '{what}'", cluster.nodes[node].name),
+            &format!("{} runs the callback '{what}'", cluster.nodes[node].name),
             20,
             async || {
                 recorded_calls(&cluster.nodes[node])
@@ -96,7 +96,7 @@ async fn callbacks_run_on_each_change_with_patroni_arguments() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callbacks_can_be_set_in_the_dynamic_configuration() {
     let mut cluster = TestCluster::new(2, Options::default());
-    // One has its own, which go before.
+    // One node has its own, which take precedence.
     record_calls(&cluster.nodes[0]);
     cluster.nodes.iter_mut().for_each(Node::start);
     let old = cluster.await_converged(STARTUP_S).await;
@@ -183,11 +183,11 @@ async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
     await_calls(&cluster, 0, &format!("on_start primary {scope}")).await;
     cluster
-        .until("the cluster is founded", 20, async || {
+        .until("the cluster is bootstrapped", 20, async || {
             cluster.nodes[0].log().contains("rule=initialized")
         })
         .await;
-    // A server that runs does without this directory; none starts so.
+    // A running server does not need this directory, but none can start without it.
     let here = cluster.nodes[0].data_dir().join("pg_notify");
     let moved = cluster.nodes[0].data_dir().join("pg_notify.away");
     std::fs::rename(&here, &moved).unwrap();
@@ -195,7 +195,7 @@ async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
     await_calls(&cluster, 0, &format!("on_role_change demoted {scope}")).await;
     let file = cluster.nodes[0].file().display().to_string();
     for command in ["list", "explain"] {
-        let what = format!("{command} says why, in PostgreSQL's words");
+        let what = format!("{command} shows PostgreSQL's error");
         cluster
             .until(&what, FAILOVER_S, async || {
                 let output = matriarch(&["-c", &file, command]).await.1;
@@ -204,10 +204,10 @@ async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
             .await;
     }
     std::fs::rename(&moved, &here).unwrap();
-    // Should it have failed often meanwhile, it is left alone for a minute.
+    // After repeated failures, the next start may be delayed by a minute.
     cluster.await_primary(STARTUP_S, |_| true).await;
     cluster
-        .until("on_start as the last word", 20, async || {
+        .until("on_start as the last callback", 20, async || {
             recorded_calls(&cluster.nodes[0]).last() == Some(&format!("on_start primary {scope}"))
         })
         .await;

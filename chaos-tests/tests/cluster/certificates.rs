@@ -1,4 +1,4 @@
-//! Certificates that end soon: everybody who looks is told, and new files are taken up without a restart.
+//! Certificates that expire soon are reported, and new files are loaded without a restart.
 
 use crate::{RETURN_S, matriarch};
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
@@ -10,7 +10,7 @@ const DAY_S: u64 = 86_400;
 pub(crate) const RAFT_FILES: &str =
     "  certfile: '{dir}/cert.pem'\n  keyfile: '{dir}/key.pem'\n  cafile: '{dir}/ca.pem'\n";
 
-/// One authority for all times.
+/// One CA for all certificates.
 pub(crate) struct Authority {
     issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
     root: String,
@@ -26,7 +26,7 @@ impl Authority {
         Self { issuer, root }
     }
 
-    /// A certificate in each node's own name and address, good for so many days.
+    /// A certificate in each node's own name and address, good for this many days.
     pub(crate) fn certify(&self, cluster: &TestCluster, days: u64) {
         for node in &cluster.nodes {
             let key = rcgen::KeyPair::generate().unwrap();

@@ -1,4 +1,4 @@
-//! The daemon dies or hangs while its PostgreSQL is well: the guard has the last word.
+//! The daemon dies or hangs while its PostgreSQL is healthy, and the guard enforces the lease.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
@@ -146,7 +146,7 @@ async fn daemon_shutdown_stops_postgresql_and_leaves_no_processes() {
     cluster.nodes[old].terminate();
     clients.await_writes(&cluster).await;
     let status = cluster.nodes[old].await_exit().await;
-    assert!(status.success(), "a daemon that was asked to end says {status}");
+    assert!(status.success(), "after SIGTERM the daemon exited with {status}");
     cluster
         .until("nothing of it remains", 20, async || {
             processes::of(&cluster.nodes[old].dir).is_empty()

@@ -1,12 +1,12 @@
-//! A disk that takes no more: another node serves, and the node comes back by itself once there is room.
+//! A full or read-only disk: another node takes over, and the node rejoins by itself once it can write again.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, disk};
 use matriarch_core::cluster::{Code, Condition};
 
-/// The promise: within this time another node accepts rows.
+/// The guarantee: within this time another node accepts writes.
 const FAILOVER_LIMIT_S: f64 = 30.0;
-/// Room for a database cluster, its log and one copy of it.
+/// Space for a database cluster, its WAL and one copy of it.
 const DISK_MIB: u64 = 512;
 
 async fn with_disks(mode: Option<&'static str>) -> Option<TestCluster> {
@@ -37,9 +37,9 @@ async fn disk_condition(cluster: &TestCluster, node: usize, observer: usize) -> 
         .map(|condition| condition.to_string())
 }
 
-/// Everybody says why the node is out, and it starts nothing meanwhile.
+/// Waits until `observer` reports this condition of the node's disk.
 async fn await_disk_condition(cluster: &TestCluster, node: usize, observer: usize, expected: &str) {
-    let what = format!("{} says that its disk {expected}", cluster.nodes[node].name);
+    let what = format!("{} reports that its disk {expected}", cluster.nodes[node].name);
     cluster
         .until(&what, 60, async || {
             disk_condition(cluster, node, observer)
@@ -76,7 +76,7 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
     };
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
-    // With a whole file of the log ahead: at its end PostgreSQL would panic, with rows that no standby has.
+    // Start with a whole WAL segment ahead: at its end PostgreSQL would panic, with rows that no standby has.
     cluster.nodes[old]
         .postgres
         .sql("SELECT pg_switch_wal()")
@@ -97,15 +97,15 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
     cluster.disks[old].free();
     cluster.await_streaming(old, RETURN_S).await;
     cluster
-        .until("nobody speaks of trouble any more", 20, async || {
+        .until("the disk condition is cleared", 20, async || {
             disk_condition(&cluster, old, new).await.is_none()
         })
         .await;
     let (verdict, writes) = clients.verify(&cluster).await;
     verdict.assert_nothing_lost();
     let gap = matriarch_chaos::oracle::gap_s(&writes, since);
-    eprintln!("rows stood still for {gap:.2} s");
-    assert!(gap < FAILOVER_LIMIT_S, "rows stood still for {gap:.2} s");
+    eprintln!("writes stalled for {gap:.2} s");
+    assert!(gap < FAILOVER_LIMIT_S, "writes stalled for {gap:.2} s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -115,8 +115,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
     };
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
-    // To the end of the last log file that there is: PostgreSQL has to need the next one before the node gives way for
-    // the lack of room alone.
+    // Write to the end of the last existing segment: PostgreSQL must need the next one before the node steps down for lack of space.
     let at_the_end = "SELECT NOT EXISTS (SELECT FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$' \
          AND name > pg_walfile_name(pg_current_wal_insert_lsn())) \
          AND 16777216 - mod(pg_current_wal_insert_lsn() - '0/0', 16777216) < 1500000";
@@ -133,7 +132,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         cluster.await_streaming(standby, 20).await;
     }
     cluster.disks[old].fill();
-    // The next log file cannot be made: PostgreSQL panics. Piece by piece, so that the standbys keep up.
+    // The next WAL segment cannot be created, so PostgreSQL panics. Write in small steps, so that the standbys keep up.
     for _ in 0..100 {
         if cluster.nodes[old].postgres.sql(piece).await.is_err() {
             break;
@@ -175,7 +174,7 @@ async fn a_disk_that_became_read_only_keeps_its_node_out_until_it_is_writable() 
     };
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
-    // The kernel remounts only what nobody writes: right after a crash, before anything is started there again.
+    // The remount requires that no file is open for writing, which holds between a crash and the restart.
     cluster.nodes[old].freeze_daemon();
     cluster
         .until("PostgreSQL ended by its guard", 20, async || {
@@ -203,7 +202,7 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
     cluster.disks[standby].fill();
     cluster
         .until("the standby's end", 30, async || {
-            // Until it needs another log file.
+            // Until it needs another WAL segment.
             let _ = cluster.nodes[primary].postgres.sql(piece).await;
             cluster.nodes[standby].postgres.postmaster_pid().is_none()
         })

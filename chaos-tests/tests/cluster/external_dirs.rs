@@ -1,4 +1,4 @@
-//! A database cluster that is more than one directory, each node on a machine of its own as far as mounts go.
+//! Tablespaces, separate WAL directories, links and mount points. Each node has its own mount namespace.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::Addresses;
@@ -46,7 +46,7 @@ fn data_of(cluster: &TestCluster, node: usize) -> PathBuf {
         .join(if node == 2 { "disk" } else { "disk/pg" })
 }
 
-/// Nodes 1 and 2 have a link for a data directory, node 3 a mount point; the log of all is on another disk.
+/// Nodes 1 and 2 have a link for a data directory, node 3 a mount point; all have their WAL on another disk.
 pub fn with_volumes(addresses: &Addresses, options: Options) -> TestCluster {
     let ips = [0, 1, 2].map(|node| addresses.ip(node));
     let cluster = TestCluster::with_hosts("places", &ips, options, |i, dir| {

@@ -1,4 +1,4 @@
-//! PostgreSQL is told to stop by somebody else than its daemon: a person, an init system, a distribution's tool.
+//! PostgreSQL is stopped externally: by an operator, an init system or a distribution's tool.
 
 use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
@@ -15,7 +15,7 @@ async fn stop_externally(cluster: &TestCluster, node: usize) {
         .await;
 }
 
-/// SIGTERM: nobody new is let in, and whoever is there may stay for ever, the daemon's own session too.
+/// SIGTERM: new connections are refused, and existing ones may stay indefinitely, including the daemon's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_recovers_from_an_external_smart_shutdown() {
     let cluster = TestCluster::start(3, Options::long_lease()).await;

@@ -1,4 +1,4 @@
-//! Failsafe mode: only a witness votes, and it is gone.
+//! Failsafe mode: the only voter is a witness, and it is down.
 
 use crate::{Clients, FAILOVER_S, MIN_WRITES, RETURN_S};
 use matriarch_chaos::Options;
@@ -30,7 +30,7 @@ async fn failsafe_mode_keeps_the_primary_while_no_voter_is_reachable() {
     // A member that cannot promise might take over as soon as a voter is back: the primary stops.
     cluster.nodes[standby].freeze_daemon();
     stops(&cluster, primary, &clients.writer).await;
-    // Everybody is back: the same primary goes on, or a standby with all that it wrote.
+    // All nodes are back: the same primary continues, or a standby that has all its WAL.
     cluster.nodes[standby].thaw_daemon();
     cluster.nodes[2].thaw_daemon();
     clients.await_writes(&cluster).await;
@@ -39,7 +39,7 @@ async fn failsafe_mode_keeps_the_primary_while_no_voter_is_reachable() {
     verdict.assert_nothing_lost();
 }
 
-/// Waits until the primary has stopped and nobody else writes.
+/// Waits until the primary has stopped and no other node accepts writes.
 async fn stops(cluster: &TestCluster, primary: usize, writer: &Writer) {
     cluster
         .until("the primary stops", FAILOVER_S, async || {
@@ -48,5 +48,5 @@ async fn stops(cluster: &TestCluster, primary: usize, writer: &Writer) {
         .await;
     let since = matriarch_base::clock::boot_ns();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(writer.acked_since(since) < MIN_WRITES, "somebody writes");
+    assert!(writer.acked_since(since) < MIN_WRITES, "a node accepts writes");
 }

@@ -1,10 +1,10 @@
-//! The daemon is stopped or dead, its guard has fenced, and the word of it reaches the leader all the same.
+//! A guard's fence notification reaches the leader even if its daemon is stopped or dead.
 
 use crate::certificates::{Authority, RAFT_FILES};
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, retried};
 
-/// The rule by which the newest primary was made.
+/// The rule that elected the latest primary.
 async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
     let explain = cluster.find("what was decided", 20, async || {
         cluster.nodes[node].rest.get_json("/explain").await
@@ -23,11 +23,11 @@ async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
         .unwrap_or_else(|| panic!("no event in {explain}"))
 }
 
-/// The word has some 400 ms to be there before the lease is over, less than a busy machine may take. The writes of all
-/// attempts are checked.
+/// The notification has about 400 ms to arrive before the lease expires, less than a busy machine may need. The writes of all attempts
+/// are checked.
 const ATTEMPTS: usize = 8;
 
-/// Waits for another primary; whether the guard's word made it, and not the end of the lease.
+/// Waits for another primary. Returns whether the guard's notification caused the failover, rather than lease expiry.
 async fn failed_over_by_notification(cluster: &TestCluster, clients: &Clients, old: usize) -> bool {
     clients.await_writes(cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
@@ -52,7 +52,7 @@ async fn fence_notification_allows_failover_before_lease_expiry_with_a_frozen_da
         let (old, _) = cluster.await_separate_raft_leader(20).await;
         cluster.nodes[old].freeze_daemon();
         was_notified |= failed_over_by_notification(&cluster, &clients, old).await;
-        // Awake, it still believes for a moment that it holds the epoch; nothing it says moves anything.
+        // After resuming, it briefly believes that it holds the epoch; its reports must have no effect.
         cluster.nodes[old].thaw_daemon();
         cluster.await_streaming(old, RETURN_S).await;
         clients.await_writes(&cluster).await;

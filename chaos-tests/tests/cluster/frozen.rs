@@ -1,4 +1,4 @@
-//! The whole machine stands still for longer than the lease, and goes on: who is first, the guard or a client's commit?
+//! A machine is frozen for longer than the lease. When it thaws, the guard races with the clients' commits.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_base::clock::boot_ns;
@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 
-/// Clients that wait for their answer however long it takes: each has a commit under way when the machine freezes.
+/// The number of clients without a timeout. Each has a commit in progress when the machine freezes.
 const WRITERS: i32 = 8;
-/// On a busy machine a client may see so late what had come for it; without the fence answers would come for ever.
+/// On a busy machine a client may read a response this late; without the fence, responses would never stop.
 const LATE_NS: u64 = 1_000_000_000;
 
-/// Commits on one node until the connection breaks; when each answer came.
+/// Commits on one node until the connection breaks, and returns the time of each acknowledgement.
 async fn writer_without_timeout(node: &Node, number: i32) -> JoinHandle<Vec<u64>> {
     let (client, connection) = node
         .postgres
@@ -37,8 +37,8 @@ async fn writer_without_timeout(node: &Node, number: i32) -> JoinHandle<Vec<u64>
     })
 }
 
-/// Freezes the primary's daemon, guard and PostgreSQL together until another writes, and thaws them. Answers the
-/// old primary's acknowledgements after that, in microseconds after the thaw.
+/// Freezes the primary's daemon, guard and PostgreSQL until another node accepts writes, and thaws them. Returns the old primary's
+/// later acknowledgements, in microseconds after the thaw.
 async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
     let (old, _) = cluster.await_separate_raft_leader(RETURN_S).await;
     writer::prepare(cluster).await;
@@ -80,8 +80,8 @@ async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
     Some(late)
 }
 
-/// What is promised: nothing without a watchdog. What is seen: at most the answers that were under way, and no more
-/// once the guard has had a moment. `FREEZES=20` for a measurement.
+/// Nothing is guaranteed without a watchdog. In practice only the commits in progress are acknowledged, and none once the guard has
+/// run. `FREEZES=20` for a measurement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_thawed_after_lease_expiry_stops_postgresql_immediately() {
     let freezes = std::env::var("FREEZES").ok().and_then(|text| text.parse().ok());

@@ -1,4 +1,4 @@
-//! PostgreSQL hangs: connections are made and nothing is answered, for longer than `primary_hang_timeout`.
+//! PostgreSQL accepts connections but does not respond, for longer than `primary_hang_timeout`.
 
 use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, RETURN_S};
@@ -10,7 +10,7 @@ const HANG_S: u64 = 2;
 async fn cluster(mode: Option<&'static str>, hang_s: u64) -> TestCluster {
     let options = Options {
         synchronous_mode: mode,
-        // On a crowded machine a silence would be taken for the fault, and answered by a restart in place.
+        // On a busy machine a delay would be mistaken for the fault, and cause a restart in place.
         dcs: vec![
             format!("primary_hang_timeout: {hang_s}"),
             "fence_after: 5s".to_owned(),
@@ -23,7 +23,7 @@ async fn cluster(mode: Option<&'static str>, hang_s: u64) -> TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_does_not_answer_is_replaced_and_returns_as_a_standby() {
     let verdict = a_hang(None).await;
-    // What its walsenders had not sent when they stood still was acknowledged: asynchronous mode may lose so much.
+    // Asynchronous mode may lose the acknowledged WAL that the walsenders had not sent when they were frozen.
     verdict.assert_consistent();
     eprintln!(
         "{} of {} acknowledged rows lost",
@@ -43,7 +43,7 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     let clients = Clients::start(&cluster).await;
     let since = matriarch_base::clock::boot_ns();
     let frozen = cluster.nodes[old].postgres.freeze();
-    assert!(frozen.len() > 3, "only {frozen:?} stood still");
+    assert!(frozen.len() > 3, "only {frozen:?} were frozen");
     let new = cluster.await_primary(10 * HANG_S + 20, |i| i != old).await;
     clients.await_writes(&cluster).await;
     let left: Vec<i32> = frozen
@@ -59,8 +59,8 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     );
     let (verdict, writes) = clients.verify(&cluster).await;
     let gap = matriarch_chaos::oracle::gap_s(&writes, since);
-    eprintln!("rows stood still for {gap:.2} s");
-    assert!(gap < (10 * HANG_S) as f64, "rows stood still for {gap:.2} s");
+    eprintln!("writes stalled for {gap:.2} s");
+    assert!(gap < (10 * HANG_S) as f64, "writes stalled for {gap:.2} s");
     assert!(
         cluster.nodes[old]
             .log()
@@ -86,7 +86,7 @@ async fn a_primary_that_answers_again_in_time_stays() {
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
-/// Nor is a start a hang: a crash recovery may take as long as it gets on.
+/// Startup is not a hang: crash recovery may continue as long as it makes progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     let options = Options::long_lease().with("primary_hang_timeout: 1");
@@ -123,17 +123,17 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     assert_eq!(
         node.postgres.postmaster_pid(),
         postmaster,
-        "another server recovered anew"
+        "the recovery was restarted"
     );
     let log = node.log_since(logged);
     let refused = log.matches("the database system is starting up").count();
     assert!(
         refused <= 4,
-        "{refused} attempts at a server that lets nobody in:\n{log}"
+        "{refused} attempts at a server that accepts no connections:\n{log}"
     );
 }
 
-/// The inversion: with the timeout switched off nobody takes a hung primary's place while its lease is renewed.
+/// The inversion: with the timeout disabled, a hung primary is not replaced while its lease is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_timeout_a_hung_primary_stays() {
     let options = Options::long_lease().with("primary_hang_timeout: 0");
@@ -141,7 +141,7 @@ async fn without_the_timeout_a_hung_primary_stays() {
     let (primary, _) = cluster.await_separate_raft_leader(20).await;
     let frozen = cluster.nodes[primary].postgres.freeze();
     tokio::time::sleep(Duration::from_secs(HANG_S * 3)).await;
-    let named = cluster.find("who is the primary", 20, async || {
+    let named = cluster.find("a primary", 20, async || {
         cluster.nodes[primary].rest.explain("/primary/name").await
     });
     assert_eq!(named.await, cluster.nodes[primary].name);

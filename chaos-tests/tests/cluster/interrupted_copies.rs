@@ -1,4 +1,4 @@
-//! Copies and rewinds that are interrupted: what they leave behind must never start, and never block.
+//! Interrupted clones and rewinds: their leftovers must never be started, and never block the node.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, processes, writer};
@@ -53,7 +53,7 @@ async fn two_of_three() -> (TestCluster, usize) {
         .sql("INSERT INTO judge SELECT 9, n FROM generate_series(1, 400000) AS n")
         .await
         .unwrap();
-    // Whoever lacks more than `maximum_lag_on_failover` is not promoted.
+    // A standby that lags by more than `maximum_lag_on_failover` is not promoted.
     cluster.await_streaming(1 - primary, STARTUP_S).await;
     (cluster, primary)
 }
@@ -125,7 +125,7 @@ async fn the_source_of_a_base_backup_dies_and_the_node_finds_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
-    // The leader may or may not have heard of the rows that only the lost primary has.
+    // The leader may or may not know of the rows that only the lost primary has.
     let options = Options::default().with("maximum_lag_on_failover: 1073741824");
     let mut cluster = TestCluster::start(3, options).await;
     let old = cluster.await_primary(20, |_| true).await;

@@ -70,7 +70,7 @@ mod watchdog;
 use matriarch_chaos::clients::{Clients, FAILOVER_S, MIN_WRITES};
 use matriarch_chaos::node::matriarch;
 
-/// Thirty times what a node that returns may take to stream again (3 s): a disk that is busy with other work lets it wait.
+/// Thirty times what a restarted node needs to stream again (3 s), to allow for a busy disk.
 const RETURN_S: u64 = 90;
 
 /// Switches to a new WAL segment and returns the name of the last complete one. If the daemon has just switched, `pg_switch_wal` returns a

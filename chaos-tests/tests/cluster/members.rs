@@ -1,11 +1,11 @@
-//! Members come and go while rows are written; a survivor goes on alone.
+//! Adding and removing members under load, and recovery from a lost majority.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, processes, writer};
 use std::process::{Command, Stdio};
 
-/// The first three know each other, whoever comes later only the first: that is how an operator adds one.
+/// The first three nodes list each other, and later ones only the first, as when an operator adds a node.
 fn new_cluster(count: usize) -> TestCluster {
     new_cluster_with(count, Options::default())
 }
@@ -28,7 +28,7 @@ pub(crate) fn new_cluster_with(count: usize, options: Options) -> TestCluster {
     cluster
 }
 
-/// Gives a key of `raft:` another value; an empty one takes the line out.
+/// Changes a key of `raft:`; an empty value removes the line.
 fn rewrite(node: &Node, key: &str, value: &str) {
     let text = std::fs::read_to_string(node.file()).unwrap();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -42,7 +42,7 @@ fn rewrite(node: &Node, key: &str, value: &str) {
     std::fs::write(node.file(), lines.join("\n") + "\n").unwrap();
 }
 
-/// Runs the program as an operator does; whether it succeeded, and what it said.
+/// Runs a `matriarch` command. Returns whether it succeeded, and its output.
 pub(crate) async fn matriarch(words: &[&str]) -> (bool, String) {
     let mut command = Command::new(matriarch_binary());
     command.args(words).stdin(Stdio::null());
@@ -60,7 +60,7 @@ async fn member(node: &Node, words: &str) -> (bool, String) {
     matriarch(&[&["-c", &file, "member"], words.as_slice()].concat()).await
 }
 
-/// What `/members` of a node says of a member.
+/// The vote of a member, according to a node's `/members`.
 async fn vote(cluster: &TestCluster, at: usize, name: &str) -> Option<String> {
     let document = cluster.nodes[at].rest.get_json("/members").await?;
     let members = document["members"].as_array()?;
@@ -134,7 +134,7 @@ async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_ag
     verdict.assert_consistent();
 }
 
-/// Its vote, its slot, its PostgreSQL and its daemon go; the primary notices nothing.
+/// Checks that removal ends its vote, slot, PostgreSQL and daemon, without affecting the primary.
 async fn assert_removal(cluster: &mut TestCluster, primary: usize, gone: usize) {
     let name = cluster.nodes[gone].name.clone();
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
@@ -171,7 +171,7 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
     remove_member(&cluster, primary, gone).await;
     assert!(
         cluster.nodes[gone].postgres.postmaster_pid().is_some(),
-        "nobody told its guard"
+        "its guard was not notified"
     );
     cluster.nodes[gone].start();
     cluster
@@ -184,7 +184,7 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
     cluster.nodes[gone].start();
     cluster.await_converged(STARTUP_S).await;
 
-    // One that knows nothing of all that has to learn that it is another voter now.
+    // A node that missed both changes must learn that it has a new voter identity.
     cluster.nodes[gone].kill_all();
     remove_member(&cluster, primary, gone).await;
     add_member(&cluster, primary, gone).await;
@@ -203,13 +203,13 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
         .await;
 }
 
-/// Whoever leads Raft may have died a moment ago, so it is asked more than once.
+/// Retries, because the Raft leader may just have died.
 async fn remove_member(cluster: &TestCluster, primary: usize, gone: usize) {
     let words = format!("remove {} --force", cluster.nodes[gone].name);
     let name = &cluster.nodes[gone].name;
     cluster
-        .until("the order to take it out", 20, async || {
-            // An order whose answer was lost may have been carried out.
+        .until("the removal is accepted", 20, async || {
+            // A request whose response was lost may have been executed.
             member(&cluster.nodes[primary], &words).await.0 || vote(cluster, primary, name).await.is_none()
         })
         .await;
@@ -250,7 +250,7 @@ async fn a_node_without_a_peer_address_is_a_replica_without_a_vote() {
         now
     };
     cluster.await_converged(STARTUP_S).await;
-    // It goes on asking: its PostgreSQL is stopped when it is taken out, and started when it is let in.
+    // It keeps polling: its PostgreSQL is stopped when it is removed, and started when it is added again.
     let gone = if primary == 3 { 0 } else { 3 };
     let name = cluster.nodes[gone].name.clone();
     let (done, printed) = member(&cluster.nodes[primary], &format!("remove {name} --force")).await;
@@ -285,7 +285,7 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
         .await
         .unwrap();
     cluster.await_streaming(survivor, RETURN_S).await;
-    // Nothing can happen between these: the third has no say, and the last is alone.
+    // Nothing can happen between these: the third has no vote, and the last is alone.
     let third = 3 - primary - survivor;
     for node in [third, primary, survivor] {
         cluster.nodes[node].kill_all();
@@ -311,7 +311,7 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     let (done, printed) = matriarch(&["recover", &file, "--force"]).await;
     assert!(!done && printed.contains("use --accept-data-loss"), "{printed}");
     let (done, printed) = matriarch(&["recover", &file, "--accept-data-loss"]).await;
-    assert!(!done, "nobody typed the name: {printed}");
+    assert!(!done, "the name was not confirmed: {printed}");
     assert!(
         printed.contains("Make sure that the other nodes are down"),
         "{printed}"
@@ -368,16 +368,20 @@ async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_d
     let observer = (primary + 1) % 3;
     let file = cluster.nodes[observer].file().display().to_string();
     cluster
-        .until("every node says what a person can do", STARTUP_S, async || {
-            let nodes = cluster.nodes.iter().zip(&marks);
-            let mut logs = nodes.map(|(node, mark)| node.log_since(*mark));
-            logs.all(|log| {
-                log.contains("no node has a Raft directory") && log.contains("`matriarch bootstrap`")
-            }) && matriarch(&["-c", &file, "list"])
-                .await
-                .1
-                .contains("`matriarch bootstrap`")
-        })
+        .until(
+            "every node shows a hint for the operator",
+            STARTUP_S,
+            async || {
+                let nodes = cluster.nodes.iter().zip(&marks);
+                let mut logs = nodes.map(|(node, mark)| node.log_since(*mark));
+                logs.all(|log| {
+                    log.contains("no node has a Raft directory") && log.contains("`matriarch bootstrap`")
+                }) && matriarch(&["-c", &file, "list"])
+                    .await
+                    .1
+                    .contains("`matriarch bootstrap`")
+            },
+        )
         .await;
     assert!(
         cluster
@@ -390,7 +394,7 @@ async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_d
     assert_eq!(
         cluster.await_converged(STARTUP_S).await,
         primary,
-        "the furthest data goes on"
+        "the most advanced node is promoted"
     );
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }

@@ -1,4 +1,4 @@
-//! An operator's scripts, written for patronictl, on a cluster that runs: the program is called by that name.
+//! Compatibility with scripts for patronictl, when the binary is invoked under that name.
 
 use crate::{Clients, RETURN_S};
 use matriarch_chaos::node::matriarch_binary;
@@ -15,7 +15,7 @@ struct CommandOutput {
     code: i32,
 }
 
-/// The program under its old name.
+/// The binary, invoked as `patronictl`.
 struct Patronictl {
     link: PathBuf,
     file: PathBuf,
@@ -34,7 +34,7 @@ impl Patronictl {
         }
     }
 
-    /// Runs it with words between spaces.
+    /// Runs it with space-separated arguments.
     async fn run(&self, line: &str) -> CommandOutput {
         self.run_words(&line.split(' ').collect::<Vec<_>>()).await
     }
@@ -54,7 +54,7 @@ impl Patronictl {
         command
     }
 
-    /// The same; it must end with 0.
+    /// The same; it must exit with 0.
     async fn run_ok(&self, line: &str) -> String {
         let shown = self.run(line).await;
         assert_eq!(shown.code, 0, "{line}: {}", shown.text);
@@ -97,7 +97,7 @@ async fn read_only_patronictl_commands_need_only_one_reachable_node() {
     let leader = cluster.nodes[primary].name.clone();
     assert_eq!(ctl.members_of_role("Leader").await, [leader.as_str()]);
     cluster
-        .until("two lines of the table say streaming", 20, async || {
+        .until("two lines of the table show streaming", 20, async || {
             let table = ctl.run_ok("list").await;
             let streaming = table.lines().filter(|line| line.contains("| streaming |"));
             streaming.count() == 2
@@ -148,7 +148,7 @@ async fn patronictl_switches_over_and_shows_the_new_leader() {
     let old = cluster.await_primary(20, |_| true).await;
     let candidate = cluster.others(old)[0];
     let clients = Clients::start(&cluster).await;
-    // Asked of the third node, which neither hands over nor takes over.
+    // Sent to the third node, which is neither the primary nor the candidate.
     let ctl = Patronictl::link(&cluster, cluster.others(old)[1]);
     let name = |node: usize| cluster.nodes[node].name.clone();
     let line = format!(
@@ -173,7 +173,7 @@ async fn patronictl_switches_over_and_shows_the_new_leader() {
         name(candidate).as_str(),
         "{history}"
     );
-    // The same order once more is refused, and the old code is kept.
+    // A repeated request is refused, and the old code is kept.
     let again = ctl.run(&line).await;
     let refusal = format!("Error: Member {} is not the leader of cluster", name(old));
     assert!(again.code == 1 && again.text.contains(&refusal), "{}", again.text);
@@ -243,7 +243,7 @@ async fn a_script_changes_settings() {
         .await;
 }
 
-/// The editor is open, and meanwhile somebody else changes another key.
+/// While the editor is open, another client changes another key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
     let cluster = TestCluster::start_default().await;
@@ -318,7 +318,7 @@ async fn patronictl_restarts_members_with_a_pending_restart() {
         })
         .await;
     let text = ctl.run_ok(&format!("restart {scope} --pending --force")).await;
-    // A standby that the primary's larger value has stopped in its replay is started anew without being asked.
+    // A standby whose replay was stopped by the primary's larger value is restarted automatically.
     for node in &cluster.nodes {
         let done = format!("Success: restart on member {}\n", node.name);
         let before = format!(
@@ -362,7 +362,7 @@ async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
         "{text}"
     );
     cluster
-        .until("nobody is shown as restarting", 20, async || {
+        .until("no member is shown as restarting", 20, async || {
             !ctl.run_ok("list").await.contains("restarting")
         })
         .await;
@@ -406,7 +406,7 @@ async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
     assert_ne!(
         before,
         cluster.nodes[replica].postgres.sql(started_at).await.unwrap(),
-        "it was not copied anew"
+        "it was not reinitialized"
     );
     let leader = cluster.nodes[primary].name.clone();
     let refused = ctl.run(&format!("reinit {scope} {leader} --force")).await;

@@ -1,4 +1,4 @@
-//! Maintenance mode: hands off, whatever happens to PostgreSQL and to the daemons, until the resume.
+//! Maintenance mode: no automatic action until the resume, whatever happens to PostgreSQL and the daemons.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::POSTGRES_PORT;
@@ -71,7 +71,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
     for node in &mut cluster.nodes {
         node.await_exit().await;
     }
-    // No daemon, no quorum, no lease: the primary goes on, for nobody fences it.
+    // Without a daemon, quorum or lease, the primary keeps running, because nothing fences it.
     let since = matriarch_base::clock::boot_ns();
     cluster
         .until("rows long after every lease", 20, async || {
@@ -100,7 +100,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
-/// The way back to Patroni: the daemons go for good, and what they left beside the data is removed.
+/// Migrating back to Patroni: the daemons are stopped permanently, and their files are removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
     let mut cluster = TestCluster::start_default().await;
@@ -178,7 +178,7 @@ async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
     await_flag(&cluster, true).await;
     cluster.nodes[standby].postgres.kill_postmaster();
     cluster
-        .until("the standby says that it is down", 20, async || {
+        .until("the standby reports that it is down", 20, async || {
             cluster.nodes[standby].rest.patroni("/state").await.as_deref() == Some("stopped")
         })
         .await;
@@ -205,7 +205,7 @@ async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
     await_flag(&cluster, true).await;
 }
 
-/// No time proves that a primary without a deadline does not write: only somebody who knows can say so.
+/// No timeout proves that a primary without a deadline has stopped writing; an operator must confirm it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmation() {
     let mut cluster = TestCluster::start_default().await;
@@ -242,5 +242,10 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
     pause(&cluster, to, "null").await;
     await_flag(&cluster, false).await;
     let primary = cluster.await_converged(RETURN_S).await;
-    assert_eq!(primary, to, "primacy moved: {}", cluster.diagnostics().await);
+    assert_eq!(
+        primary,
+        to,
+        "the primary changed: {}",
+        cluster.diagnostics().await
+    );
 }

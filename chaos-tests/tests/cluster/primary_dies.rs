@@ -14,8 +14,8 @@ async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
     let (verdict, writes) = clients.verify(&cluster).await;
     verdict.assert_nothing_lost();
     let gap = oracle::gap_s(&writes, since);
-    eprintln!("rows stood still for {gap:.2} s");
-    assert!(gap < 10.0, "writes stood still for {gap:.2} s");
+    eprintln!("writes stalled for {gap:.2} s");
+    assert!(gap < 10.0, "writes stalled for {gap:.2} s");
     cluster.await_converged(RETURN_S).await;
 }
 
@@ -212,11 +212,11 @@ async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal
         "the standby had the row: the primary was replaced for another reason"
     );
     cluster
-        .until("everybody is told why", 20, async || {
+        .until("the reason is reported", 20, async || {
             let cluster = cluster.nodes[new].rest.get("/cluster").await;
             cluster.is_some_and(|(_, text)| text.contains("exited unexpectedly 3 times within a minute"))
         })
         .await;
-    // It is left alone for a while first.
+    // Its restart is delayed at first.
     cluster.await_streaming(old, 2 * RETURN_S).await;
 }

@@ -1,4 +1,4 @@
-//! The life of a process: what systemd hears, what the log file holds, and that no secret is ever shown.
+//! The daemon as a process: systemd notifications, the log file, and that no secret is exposed.
 
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, processes};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::UnixDatagram;
 
-/// The next word for systemd that contains this one, and all that came before it.
+/// Waits for a systemd notification that contains `expected`, and returns it with all earlier ones.
 async fn await_notification(socket: &UnixDatagram, expected: &str) -> String {
     let mut received = String::new();
     let listen = async {
@@ -27,7 +27,10 @@ async fn await_notification(socket: &UnixDatagram, expected: &str) -> String {
     let in_time = tokio::time::timeout(Duration::from_secs(30), listen)
         .await
         .is_ok();
-    assert!(in_time, "systemd has not heard {expected:?}, only {received:?}");
+    assert!(
+        in_time,
+        "systemd has not received {expected:?}, only {received:?}"
+    );
     received
 }
 
@@ -181,7 +184,7 @@ async fn no_secret_is_shown_anywhere() {
                 .unwrap()
                 .unwrap();
             let printed = [output.stdout, output.stderr].concat();
-            assert!(!printed.is_empty(), "{command} says nothing");
+            assert!(!printed.is_empty(), "{command} prints nothing");
             shown.push((command.to_owned(), String::from_utf8_lossy(&printed).into_owned()));
         }
     }

@@ -376,7 +376,7 @@ async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
     (first, second, leader)
 }
 
-/// Orders the promotion, and returns when the standby leader is elected and waits for the removal of the returned file.
+/// Requests the promotion, and returns when the standby leader is elected and waits for the removal of the returned file.
 async fn promote_held(cluster: &TestCluster, leader: usize, body: &str) -> std::path::PathBuf {
     let (node, logged) = (&cluster.nodes[leader], cluster.nodes[leader].log().len());
     let hold = node.dir.join("hold");

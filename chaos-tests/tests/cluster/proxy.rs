@@ -1,4 +1,4 @@
-//! The built-in proxy on three nodes: where it leads, and what clients notice of failovers, switchovers and dead daemons.
+//! The built-in proxy on three nodes: routing, and the effect of failovers, switchovers and daemon crashes on clients.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, PinnedWriter, TestCluster, processes, writer};
@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 
 const RW: u16 = 15_000;
 const RO: u16 = 15_001;
-/// Longer than a lease: whoever goes on after it has heard that the lease was renewed.
+/// Longer than a lease: a proxy that still serves afterwards has received a renewal.
 const SILENCE: Duration = Duration::from_secs(8);
 /// A connection that waits out a whole failover takes no longer.
 const WAIT_LIMIT: Duration = Duration::from_secs(40);
@@ -57,9 +57,8 @@ async fn open(config: &Config) -> Result<Client, Error> {
     Ok(client)
 }
 
-/// When a server answers a client of this address for the first time, with a demand for its password: the arithmetic of
-/// passwords, which the clients do, takes longer than everything else. Called on a thread of its own, which that
-/// arithmetic does not keep from looking.
+/// The time at which a server first responds to a new client, with its password request. This excludes the client's SCRAM computation,
+/// which takes longer than everything else, and runs on a separate thread so that other logins do not delay it.
 fn answered_at(address: (Ipv4Addr, u16)) -> u64 {
     let handshake = || {
         let mut stream = std::net::TcpStream::connect(address)?;
@@ -74,7 +73,7 @@ fn answered_at(address: (Ipv4Addr, u16)) -> u64 {
     matriarch_base::clock::boot_ns()
 }
 
-/// How long so many clients wait for a server that they ask directly and at once: each needs a process of its own.
+/// How long this many clients wait for a server that they ask directly and at once: each needs a process of its own.
 async fn floor_ms(node: &Node, clients: usize) -> u64 {
     let port = node.postgres.client_config().get_ports()[0];
     let started = matriarch_base::clock::boot_ns();
@@ -87,14 +86,14 @@ async fn floor_ms(node: &Node, clients: usize) -> u64 {
     (latest - started) / 1_000_000
 }
 
-/// Where a session has ended up.
+/// The server that a session is connected to.
 async fn server(client: &Client) -> Result<(String, bool), Error> {
     let statement = "SELECT host(inet_server_addr()), pg_is_in_recovery()";
     let row = client.query_one(statement, &[]).await?;
     Ok((row.get(0), row.get(1)))
 }
 
-/// How many were shown out because what they sent was nonsense.
+/// The number of connections that were closed for invalid input.
 async fn refused(node: &Node) -> u64 {
     let deadline = matriarch_base::clock::now().plus(20_000);
     loop {
@@ -129,7 +128,7 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     let cluster = TestCluster::start(3, options()).await;
     let primary = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
-    // Both standbys stand among the servers of every proxy.
+    // Every proxy lists both standbys.
     cluster
         .until("every proxy leads two readers to two replicas", 20, async || {
             for node in &cluster.nodes {
@@ -158,7 +157,7 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
         places.push(server(reader).await.unwrap().0);
     }
     assert_ne!(places[0], places[1], "the second goes where fewer are");
-    // A client that looks for a writer itself is content with the first port, and passes the second by.
+    // A client that requires a read-write session skips the read-only port.
     let mut read_write = through(&cluster.nodes[0], &[RO, RW]);
     read_write.target_session_attrs(TargetSessionAttrs::ReadWrite);
     assert!(!server(&open(&read_write).await.unwrap()).await.unwrap().1);
@@ -166,7 +165,7 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     assert_garbage_is_counted(&cluster.nodes[1]).await;
 }
 
-/// A session of a reader, and the replica at which it stands.
+/// A read-only session, and the replica that it is connected to.
 async fn reader(node: &Node) -> Option<(Client, String)> {
     let client = session(node, RO).await.ok()?;
     let (place, standby) = server(&client).await.ok()?;
@@ -192,7 +191,7 @@ async fn a_statement_is_cancelled(node: &Node) {
     assert_eq!(error.code().map(|code| code.code()), Some("57014"), "{error:?}");
 }
 
-/// What is no client is shown out and counted, and clients notice nothing.
+/// Invalid connections are closed and counted, without affecting clients.
 async fn assert_garbage_is_counted(node: &Node) {
     let before = refused(node).await;
     let address = (node.ip, RW);
@@ -232,7 +231,7 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
     let pinned = PinnedWriter::start_all(&cluster);
     let others = cluster.others(old);
     let held = session(&cluster.nodes[others[0]], RW).await.unwrap();
-    // One that is in a transaction cannot be taken along, and is told so in a word.
+    // A session in a transaction cannot be moved, and gets an error.
     held.batch_execute("BEGIN; SELECT 1").await.unwrap();
     let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].kill_all();
@@ -312,7 +311,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
                 let (mut places, mut half_done) = (Vec::new(), 0);
                 while !stopped.latest() {
                     let started = matriarch_base::clock::boot_ns();
-                    // What it asks may be cut when the primary stops, and once its log-in, half done at that moment.
+                    // Its query may be interrupted when the primary stops, and so may one login in progress.
                     let client = match open(&config).await {
                         Ok(client) => client,
                         Err(error) => {
@@ -345,7 +344,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
     }
 }
 
-/// A session that asks all the time; its longest wait for an answer, once it is stopped.
+/// A session that queries continuously. Returns its longest wait when it is stopped.
 fn query_loop(
     client: Client,
 ) -> (
@@ -388,14 +387,14 @@ async fn proxy_sessions_survive_a_hang_crash_and_restart_of_the_local_daemon() {
     cluster.nodes[primary].start();
     cluster.await_converged(RETURN_S).await;
     stop.send_replace(true);
-    let longest = writer.await.unwrap().expect("the session goes on");
+    let longest = writer.await.unwrap().expect("the session continues");
     eprintln!("longest wait {longest:?}");
     assert_eq!(
         proxy_pid(&cluster.nodes[beside]),
         Some(proxy),
         "the proxy was replaced"
     );
-    // Asked to end, the daemon takes its proxy along.
+    // On SIGTERM, the daemon stops its proxy too.
     cluster.nodes[beside].terminate();
     let dir = cluster.nodes[beside].dir.clone();
     cluster

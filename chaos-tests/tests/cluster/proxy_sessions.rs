@@ -1,4 +1,4 @@
-//! What sessions behind the proxy are told and where they go on: moved without noticing, never told of a commit too early.
+//! Sessions behind the proxy are moved transparently, and no commit is acknowledged too early.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, TestCluster, writer};
@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 const RW: u16 = 15_000;
 /// An answer that is held until a standby has it, or the session's end, comes within this time.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-/// Who writes the rows of drivers that come through the proxies, and of those that go past them.
+/// The writer ids of the drivers that use the proxies, and of those that connect directly.
 const PROXY_WRITER: i32 = 77;
 const DIRECT_WRITER: i32 = 78;
 /// When a driver sends a request to cancel.
@@ -64,7 +64,7 @@ async fn listening(cluster: &TestCluster) {
         .await;
 }
 
-/// A session with a setting and a statement of its own, which rests.
+/// An idle session with its own setting and prepared statement.
 async fn idle_session(node: &Node, number: usize) -> (Client, tokio_postgres::Statement) {
     let client = session(node).await.unwrap();
     client
@@ -166,7 +166,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     let listener = session(&cluster.nodes[to]).await.unwrap();
     listener.batch_execute("LISTEN x").await.unwrap();
     let tenant = tenant_session(&cluster.nodes[old], &cluster.nodes[third]).await;
-    // Six of them are at work, one short transaction after the other.
+    // Six of them run short transactions continuously.
     let stop = Arc::new(AtomicBool::new(false));
     let mut at_work = Vec::new();
     for (number, (client, statement)) in sessions.drain(..6).enumerate() {
@@ -220,7 +220,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     for number in 0..4 {
         idle.push(idle_session(&cluster.nodes[survivor], number).await);
     }
-    // One that is asked something at that moment may have changed something; one in a transaction surely has not.
+    // A session with a statement in progress may have committed something; one in a transaction has not.
     let active = session(&cluster.nodes[survivor]).await.unwrap();
     let query = tokio::spawn(async move { active.batch_execute("SELECT pg_sleep(60)").await });
     let open = session(&cluster.nodes[survivor]).await.unwrap();
@@ -236,7 +236,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     cluster.nodes[to].kill_all();
     let results = tokio::time::timeout(WAIT_LIMIT, query)
         .await
-        .expect("told in time")
+        .expect("a response in time")
         .unwrap();
     let error = results.expect_err("its server is gone");
     assert_eq!(error.code().map(|code| code.code()), Some("40003"), "{error:?}");
@@ -251,7 +251,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     }
 }
 
-/// The metric whose line says this.
+/// The value of the metric whose line contains `what`.
 async fn metric(node: &Node, what: &str) -> u64 {
     let Some((_, text)) = node.rest.get("/metrics").await else {
         return 0;
@@ -263,7 +263,7 @@ async fn metric(node: &Node, what: &str) -> u64 {
     value.unwrap_or_default()
 }
 
-/// Each goes on with its setting and its statement, at a server that accepts writes.
+/// Asserts that each session still has its setting and its statement, on a server that accepts writes.
 async fn assert_state_is_kept(sessions: &[(Client, tokio_postgres::Statement)]) {
     for (number, (client, statement)) in sessions.iter().enumerate() {
         let row = tokio::time::timeout(WAIT_LIMIT, client.query_one(statement, &[&"x"])).await;
@@ -273,14 +273,14 @@ async fn assert_state_is_kept(sessions: &[(Client, tokio_postgres::Statement)]) 
     }
 }
 
-/// How a driver connects that goes past the proxies.
+/// The configuration of a driver that bypasses the proxies.
 fn direct_config(node: &Node) -> Config {
     let mut config = node.postgres.client_config();
     config.target_session_attrs(TargetSessionAttrs::ReadWrite);
     config
 }
 
-/// What drivers with a timeout were told.
+/// The outcomes that drivers with a timeout saw.
 #[derive(Default)]
 struct DriverResults {
     writer: i32,
@@ -337,7 +337,7 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
         writer: PROXY_WRITER,
         ..DriverResults::default()
     });
-    // What these are told shows that the storm has taken commits back.
+    // Their results show that the faults have discarded commits.
     let direct = Arc::new(DriverResults {
         writer: DIRECT_WRITER,
         ..DriverResults::default()
@@ -354,7 +354,7 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     for _ in 0..2 {
         let flowing = results.acked.lock().unwrap().len();
         cluster
-            .until("rows flow", 40, async || {
+            .until("writes succeed", 40, async || {
                 results.acked.lock().unwrap().len() > flowing + 20
             })
             .await;
@@ -404,10 +404,10 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
         results.unknown.load(Ordering::SeqCst),
     );
     eprintln!(
-        "{acked} rows acknowledged, {unknown} told as unknown; past the proxy {} lost",
+        "{acked} rows acknowledged, {unknown} unknown; without the proxy {} lost",
         direct.len()
     );
-    assert!(lost.is_empty(), "told as committed and gone: {lost:?}");
+    assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
     assert!(
         !direct.is_empty(),
         "nothing was taken back: the test has shown nothing"
@@ -415,7 +415,7 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     assert!(unknown > 0, "nothing was in doubt: the test has shown nothing");
 }
 
-/// Rows that these drivers were told of and that are gone.
+/// Rows that were acknowledged to these drivers and are lost.
 async fn lost(primary: &Node, results: &DriverResults) -> Vec<i64> {
     let rows = format!(
         "SELECT string_agg(seq::text, ' ') FROM judge WHERE writer = {}",

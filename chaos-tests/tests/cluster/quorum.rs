@@ -1,4 +1,4 @@
-//! Majorities are lost and found, and Raft leaders die.
+//! Loss and recovery of the majority, and failures of the Raft leader.
 
 use crate::members::matriarch;
 use crate::{Clients, FAILOVER_S, RETURN_S};
@@ -44,7 +44,7 @@ async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() 
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
-/// The last one of three says who has to be started, everywhere where a person may look.
+/// The last of three nodes reports in every interface which nodes must be started.
 async fn assert_no_leader_is_reported(cluster: &TestCluster, last: usize, lost: &[usize]) {
     let name = |node: usize| cluster.nodes[node].name.clone();
     let sentence = format!(
@@ -54,7 +54,7 @@ async fn assert_no_leader_is_reported(cluster: &TestCluster, last: usize, lost: 
     let file = cluster.nodes[last].file().display().to_string();
     let shown = async |command: &str| matriarch(&["-c", &file, command]).await.1;
     cluster
-        .until("the list says who is missing", 20, async || {
+        .until("the list shows the missing nodes", 20, async || {
             let list = shown("list").await;
             list.contains(&format!(
                 "{sentence}. Hint: start 1 of {}, {}",
@@ -81,7 +81,7 @@ async fn assert_no_leader_is_reported(cluster: &TestCluster, last: usize, lost: 
     assert!(status.starts_with(&sentence), "{status}");
 }
 
-/// The first event that the web page hears.
+/// The first event that the web page receives.
 async fn page_data(node: &Node) -> Option<Value> {
     let stream = TcpStream::connect(node.rest_addr()).await.ok()?;
     let mut stream = BufReader::new(stream);
@@ -118,7 +118,7 @@ async fn all_three_are_killed_and_return_with_every_row() {
     assert_eq!(
         cluster.await_converged(RETURN_S).await,
         primary,
-        "somebody else took over a cluster that was only asleep"
+        "the primary changed in a restart of the whole cluster"
     );
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
@@ -140,7 +140,7 @@ async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
                 .is_some_and(|name| name != cluster.nodes[leader].name)
         })
         .await;
-    // When no lease of the dead one's can stand any more, the primary still writes on the same connection.
+    // After all leases from the dead leader have expired, the primary still accepts writes on the same connection.
     let lease = Duration::from_secs_f64(cluster.options.ttl);
     let over = killed + u64::try_from(lease.as_nanos()).unwrap();
     cluster
@@ -161,7 +161,7 @@ async fn the_primary_and_the_raft_leader_die_together_and_another_takes_over() {
     let mut cluster = TestCluster::start_default().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let clients = Clients::start(&cluster).await;
-    // Raft's lead is moved away from the primary, so both at once is made: the primary's node and the leader's daemon.
+    // The primary is not the Raft leader, so two faults are needed: the primary's node and the leader's daemon.
     let leader = cluster.find("a Raft leader", 20, async || cluster.raft_leader().await);
     let leader = leader.await;
     cluster.nodes[primary].kill_all();

@@ -1,4 +1,4 @@
-//! Faults at random, one on top of the other, and two promises: never two writers, and in the end everybody is back.
+//! Random overlapping faults: there are never two writers, and all nodes recover in the end.
 
 use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
@@ -23,7 +23,7 @@ impl Rng {
     }
 }
 
-/// What is wrong with a node on purpose.
+/// The active fault of a node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum InjectedFault {
     None,
@@ -49,7 +49,7 @@ fn undo(cluster: &mut TestCluster, node: usize, injected: &mut InjectedFault) {
     *injected = InjectedFault::None;
 }
 
-/// Does something to a node that is well. A process that has just gone by itself is no target.
+/// Injects a fault into a healthy node. A process that has just exited is skipped.
 fn inject(cluster: &mut TestCluster, node: usize, kind: u64, injected: &mut InjectedFault) -> &'static str {
     let victim = &mut cluster.nodes[node];
     let target = match kind {

@@ -1,5 +1,4 @@
-//! Settings that a server reads only at its start, and would not start with: refused before they are changed, and where they
-//! came in all the same, no server stays down for them.
+//! Settings that would prevent a server from starting are refused. If they are applied anyway, no server stays down.
 
 use crate::{RETURN_S, matriarch};
 use matriarch_chaos::{Node, Options, TestCluster};
@@ -9,7 +8,7 @@ use nix::sys::signal::Signal;
 const RESTART_S: u64 = 60;
 
 async fn await_warning(cluster: &TestCluster, node: &Node, words: &str) {
-    let what = format!("the list says of {}: {words}", node.name);
+    let what = format!("the list shows for {}: {words}", node.name);
     cluster
         .until(&what, RETURN_S, async || {
             let conditions = node.rest.conditions().await.unwrap_or_default();
@@ -70,7 +69,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
         "nothing was changed"
     );
 
-    // The node's own file, by the door that answers, by `check`, and by a signal that nobody answers.
+    // The node file: through the API, through `check`, and through a signal, which has no response.
     let file = standby.file();
     let text = std::fs::read_to_string(&file).unwrap();
     let wrong = text.replace(
@@ -96,7 +95,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     let stays = std::fs::read_to_string(standby.data_dir().join("pg_hba.conf")).unwrap();
     assert_eq!(stays, rules, "the last good file stays");
 
-    // What came in by the server itself: nobody looks at that before it starts again.
+    // A setting made on the server itself is not checked before its next start.
     let alter = "ALTER SYSTEM SET shared_preload_libraries = 'nolib'";
     standby.postgres.sql(alter).await.unwrap();
     let started = cluster
@@ -112,7 +111,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     await_warning(&cluster, standby, "'nolib', set by ALTER SYSTEM, was reverted").await;
 }
 
-/// Only a start shows that there are no huge pages; where a machine has some, the test has nothing to say.
+/// Only a start shows that there are no huge pages; the test is skipped on a machine that has some.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarting_all_members_stops_at_the_first_that_fails_to_start() {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap();

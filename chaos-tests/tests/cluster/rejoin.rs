@@ -1,4 +1,4 @@
-//! Nodes that were away come back: by streaming, by pg_rewind, or by a new copy.
+//! Nodes that were down rejoin: by streaming, by pg_rewind, or by a new clone.
 
 use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, FAILOVER_S, RETURN_S};
@@ -7,9 +7,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
-/// What the daemon says when it rewinds its data.
+/// What the daemon logs when it rewinds its data.
 const REWOUND: &str = "rewinding:";
-/// What it says when it takes a new copy.
+/// What it logs when it takes a new clone.
 const COPIED: &str = "copying the data";
 
 /// Kills the primary's node after rows that no standby has, and waits for its successor. Returns both.
@@ -86,7 +86,7 @@ async fn a_former_primary_that_returns_late_is_cloned() {
     assert!(return_late(&mut TestCluster::start_default().await, |_, _| ()).await);
 }
 
-/// Has the server with which pg_rewind recovers a crashed one take as long as one with much to replay.
+/// Slows down the crash recovery that pg_rewind runs, as if it had much WAL to replay.
 async fn recover_slowly(cluster: &TestCluster, node: usize) {
     let is_it = |process: &processes::Process| process.args.iter().any(|arg| arg == "--single");
     let server = freeze_matching(cluster, node, "server of pg_rewind", is_it).await;
@@ -183,7 +183,7 @@ async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
     let mut cluster = TestCluster::start_default().await;
     let (old, new) = diverge(&mut cluster).await;
     let data_dir = cluster.nodes[old].data_dir();
-    // An operator starts it by hand: standby.signal lies there, so it is read-only until he insists.
+    // An operator starts it manually. Because of standby.signal, it is read-only until it is promoted.
     let options = "-c listen_addresses='' -c primary_conninfo=''";
     plain::start(&data_dir, options);
     plain::promote(&data_dir);
@@ -206,10 +206,7 @@ async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
         .sql("SELECT count(*) FROM judge WHERE writer < 0")
         .await
         .unwrap();
-    assert_eq!(
-        foreign, "0",
-        "rows of a timeline nobody agreed on are still there"
-    );
+    assert_eq!(foreign, "0", "rows of an unknown timeline remain");
     let log = cluster.nodes[old].log_since(logged);
     assert!(log.contains(COPIED), "it came back without a new copy:\n{log}");
     assert_eq!(cluster.await_converged(RETURN_S).await, new);
@@ -360,7 +357,7 @@ async fn a_standby_that_is_not_consistent_yet_when_the_primary_changes_follows_t
     cluster.nodes[old].kill_all();
     let mark = cluster.nodes[late].log().len();
     cluster.nodes[late].start();
-    // It starts while the dead one's lease runs, and cannot answer anybody.
+    // It starts while the dead primary's lease is valid, and accepts no connections.
     cluster
         .until("a standby of the dead primary", 15, async || {
             cluster.nodes[late]

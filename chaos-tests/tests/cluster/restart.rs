@@ -1,4 +1,4 @@
-//! An operator restarts PostgreSQL: primacy stays, synchronous standbys go on counting, and what follows is not refused.
+//! Restarts of PostgreSQL by an operator cause no failover, keep the synchronous standbys, and block no later request.
 
 use crate::{Clients, RETURN_S, matriarch};
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
@@ -13,7 +13,7 @@ async fn restart(node: &Node) {
     assert_eq!((status, text.as_str()), RESTARTED, "{}", node.log_tail(40));
 }
 
-/// What a node calls the state of its PostgreSQL while something else goes on.
+/// The states that a node reports for its PostgreSQL while `work` runs.
 async fn states_during<T>(node: &Node, work: impl Future<Output = T>) -> (T, BTreeSet<String>) {
     let mut seen = BTreeSet::new();
     let mut work = pin!(work);
@@ -45,7 +45,7 @@ async fn await_pause(cluster: &TestCluster, value: &str) {
         .await;
 }
 
-/// Where the log is archived a stop ends its segment: every standby seems 16 MB behind until it streams again.
+/// With archiving, a shutdown switches the WAL segment: every standby seems 16 MB behind until it streams again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_immediately_after_a_restart_finds_its_candidate() {
     let options = Options {
@@ -156,7 +156,7 @@ async fn restart_while_paused_works_on_a_running_and_on_a_killed_primary() {
     assert_eq!(cluster.await_converged(RETURN_S).await, primary);
     cluster.nodes[primary].postgres.kill_postmaster();
     cluster
-        .until("the primary says that it is down", 20, async || {
+        .until("the primary reports that it is down", 20, async || {
             cluster.nodes[primary].rest.patroni("/state").await.as_deref() == Some("stopped")
         })
         .await;
@@ -167,7 +167,7 @@ async fn restart_while_paused_works_on_a_running_and_on_a_killed_primary() {
     assert_eq!(cluster.await_converged(RETURN_S).await, primary);
 }
 
-/// `clonefrom` is a preference, and an operator's word stands above it.
+/// `clonefrom` is a preference, which an operator's request overrides.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reinitialize_clones_from_the_primary_when_requested() {
     let mut cluster = TestCluster::new(
@@ -198,7 +198,7 @@ async fn reinitialize_clones_from_the_primary_when_requested() {
     }
 }
 
-/// Every server is a new one and primacy has moved once, although the command was interrupted and a daemon was killed.
+/// Every server is restarted, with one switchover, although the command was interrupted and a daemon was killed.
 #[tokio::test]
 async fn a_rolling_restart_is_one_switchover() {
     let mut cluster = TestCluster::start(3, Options::long_lease()).await;

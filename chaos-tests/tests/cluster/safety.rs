@@ -1,4 +1,4 @@
-//! Whoever reaches a port, or has an account in the database, owns nothing: the rows of SECURITY.md that need a cluster.
+//! The claims of SECURITY.md that need a cluster: access to a port or a database account gives no control.
 
 use crate::certificates::{Authority, RAFT_FILES};
 use crate::members::new_cluster_with;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 /// What the unit in configs/ gives the daemon.
 const CAPABILITIES: &str = "+sys_nice,+ipc_lock,+net_admin,+net_raw";
 
-/// What a process of this program may do beyond what its user may.
+/// The capabilities of a process, from its status file.
 fn capabilities(status: &str) -> String {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     line.unwrap_or("unknown")
@@ -250,7 +250,7 @@ async fn the_peers_password_is_changed_while_the_cluster_runs() {
             .until("three new readings", RETURN_S, async || reloads(&cluster, at + 1))
             .await;
     }
-    // A daemon that begins now knows the new one alone, and every connection of its is new.
+    // A daemon that starts now knows only the new password, and all its connections are new.
     let other = cluster.others(primary)[0];
     cluster.nodes[other].kill_daemon();
     cluster.nodes[other].start();
@@ -315,7 +315,7 @@ async fn a_former_partner_is_refused_after_a_reload() {
     cluster.until("the refusal", RETURN_S, is_refused).await;
 }
 
-/// Begins a log-in at the proxy, as a balancer passes it on from this address; what is said first.
+/// Starts a login at the proxy, as a balancer forwards it from this address. Returns the first response.
 async fn log_in(at: SocketAddr, from: Ipv4Addr, parameters: &[&str]) -> (TcpStream, Vec<u8>) {
     let mut preface = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c".to_vec();
     preface.extend(from.octets());
@@ -408,7 +408,10 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
         "{}",
         String::from_utf8_lossy(&output)
     );
-    node.postgres.sql("SELECT 1").await.expect("the server has room");
+    node.postgres
+        .sql("SELECT 1")
+        .await
+        .expect("the server has a free connection slot");
     for (_, answer) in silent.join_all().await {
         let answer = String::from_utf8_lossy(&answer);
         assert!(!answer.contains("too many clients already"), "{answer}");

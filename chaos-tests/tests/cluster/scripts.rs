@@ -1,4 +1,4 @@
-//! Shell scripts as people have them around a cluster: they read what patronictl prints and what a probe's first line says.
+//! Typical shell scripts, which parse the output of patronictl and the status line of health checks.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::TestCluster;
@@ -6,7 +6,7 @@ use matriarch_chaos::node::matriarch_binary;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-/// What cron runs: complains about anything but one leader and two replicas that stream, then says where the leader is.
+/// A cron job: alerts unless there are one leader and two streaming replicas, then prints the leader's address.
 const ALERT: &str = r#"
 status=$(patronictl -c "$FILE" list -f json) || exit 3
 leaders=$(echo $status | grep -o '"Role": "Leader"' | wc -l)
@@ -16,7 +16,7 @@ replicas=$(patronictl -c "$FILE" list | grep Replica | grep -c streaming)
 patronictl -c "$FILE" list | grep Leader | awk '{print $2, $4, $6}'
 "#;
 
-/// Who is not there.
+/// Lists the members that are down.
 const GONE: &str = r#"patronictl -c "$FILE" list | grep unreachable | awk '{print $2}'"#;
 
 /// The same question asked with a JSON tool.
@@ -98,7 +98,7 @@ async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoi
         ("/patroni", "503", "503"),
     ] {
         let expected = codes(&cluster, old, of_leader, of_others);
-        // A fresh copy may have 16 MB of a log that was switched before it to take in: that is a lag.
+        // After a WAL switch, a fresh clone may lag by 16 MB.
         cluster
             .until(check, RETURN_S, async || {
                 bash(&cluster, guide, PROBE, check).await == expected
@@ -114,7 +114,7 @@ async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoi
             host(&cluster, old)
         );
         cluster
-            .until("nobody lags behind for jq", RETURN_S, async || {
+            .until("no member lags behind for jq", RETURN_S, async || {
                 bash(&cluster, guide, WITH_JQ, "").await == expected
             })
             .await;

@@ -1,4 +1,4 @@
-//! An operator changes settings: they reach PostgreSQL on every node, a restart is asked for and not imposed.
+//! Configuration changes reach PostgreSQL on every node; a required restart is reported, not forced.
 
 use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster};
@@ -64,7 +64,7 @@ async fn await_kept(cluster: &TestCluster, config: &str) {
         .await;
 }
 
-/// Scripts send back whole configurations; what is not theirs to choose stands in them and changes nothing.
+/// Scripts send back whole configurations; node-local parameters in them have no effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_local_parameters_in_the_dynamic_configuration_are_accepted_and_ignored() {
     let cluster = TestCluster::start(3, Options::long_lease()).await;
@@ -135,7 +135,7 @@ async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
     assert_eq!(
         postmasters(&cluster).await,
         before,
-        "nobody was restarted unasked"
+        "no server was restarted without a request"
     );
 
     assert_eq!(
@@ -156,7 +156,7 @@ async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
     assert_eq!(
         cluster.await_converged(RESTART_S).await,
         primary,
-        "primacy did not move"
+        "the primary did not change"
     );
     clients.await_writes(&cluster).await;
     let (verdict, _) = clients.verify(&cluster).await;
@@ -232,7 +232,7 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
     assert!(node.log().contains("an operator requested reinitialization"));
 }
 
-/// Each through another node, at once and again and again: who is told 200 has changed it, who is told 409 has not.
+/// Repeated concurrent changes through different nodes: a 200 means that the change was applied, and a 409 that it was not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_configuration_changes_are_each_applied_or_refused() {
     let cluster = TestCluster::start(3, Options::long_lease()).await;
@@ -252,7 +252,7 @@ async fn concurrent_configuration_changes_are_each_applied_or_refused() {
                     expected.insert(format!("round{round}-node{node}"), 1);
                 }
                 409 => {}
-                // Another leader was elected meanwhile: nobody knows what became of it.
+                // Another leader was elected meanwhile, so the outcome is unknown.
                 500.. => unknown.push(format!("round{round}-node{node}")),
                 other => panic!("{other}: {text}"),
             }
@@ -260,7 +260,7 @@ async fn concurrent_configuration_changes_are_each_applied_or_refused() {
     }
     assert!(
         expected.len() + unknown.len() >= 10,
-        "somebody wins in every round: {expected:?} {unknown:?}"
+        "one change succeeds in every round: {expected:?} {unknown:?}"
     );
     assert!(expected.len() >= 5, "hardly anything was changed: {unknown:?}");
     let newest = cluster.get_latest(0, "/config").await;
@@ -272,7 +272,7 @@ async fn concurrent_configuration_changes_are_each_applied_or_refused() {
     assert_eq!(config["app"], serde_json::json!(expected));
 }
 
-/// Whoever asks for the latest is not shown a node's view of a heartbeat ago.
+/// An uncached read never returns a node's stale view.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_configuration_change_through_one_node_is_visible_through_the_others() {
     let cluster = TestCluster::start(3, Options::long_lease()).await;
@@ -285,7 +285,7 @@ async fn a_configuration_change_through_one_node_is_visible_through_the_others()
                 let started = matriarch_base::clock::boot_ns();
                 let text = cluster.get_latest(node, "/config").await;
                 let config: serde_json::Value = serde_json::from_str(&text).unwrap();
-                // A node that hears of no leader for so long shows what it has.
+                // A node that has no leader for this long returns its local state.
                 let gave_up = matriarch_base::clock::boot_ns() - started >= 1_000_000_000;
                 let shown = &config["app"]["round"];
                 (*shown == round || !gave_up).then(|| shown.clone())

@@ -207,7 +207,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     cluster.until("the standby is cloned", RETURN_S, is_cloned).await;
     cluster.await_converged(STARTUP_S).await;
 
-    // The slot stands before the clone's first WAL, and its consumer does not advance.
+    // The slot's position is before the clone's first WAL, and its consumer does not advance.
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(new));
     let is_refused = async || {
         let (status, text) = cluster.nodes[old]
@@ -231,7 +231,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     };
     cluster.until("the copy is usable", STARTUP_S, has_copy).await;
     sql(old, "INSERT INTO changes VALUES (2)").await;
-    // It stays usable through a restart, although the consumer rests.
+    // It stays usable through a restart, although the consumer is idle.
     cluster.retry_request(new, "POST", "/restart", "").await;
     cluster.switch_over(old, new).await;
     assert_eq!(sql(new, take).await, "1");

@@ -1,10 +1,10 @@
-//! Replication slots of members that are away: kept for as long as was asked for, on every node that may be primary.
+//! Replication slots of members that are down are kept for the configured time, on every node that may become primary.
 
 use crate::RETURN_S;
 use crate::wal_gone::inode;
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, retried};
 
-/// Ten times what may pass between the end of the patience and the end of a slot.
+/// Ten times the delay between a slot's expiry and its removal.
 const GONE_S: u64 = 30;
 
 /// Nodes that have a slot for this member.
@@ -41,7 +41,7 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
 
     cluster.nodes[absent].kill_all();
     cluster
-        .until("it is shown to be away", RETURN_S, async || {
+        .until("it is shown as down", RETURN_S, async || {
             let senders = "SELECT count(*) FROM pg_stat_replication";
             cluster.nodes[primary].postgres.sql(senders).await.as_deref() == Ok("1")
         })
@@ -51,10 +51,10 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
         2,
         "ten minutes are not over"
     );
-    // The one that is away may have led Raft.
+    // The one that is down may have led Raft.
     cluster.configure(primary, r#"{"member_slots_ttl": 1}"#).await;
     cluster
-        .until("nobody keeps its slot", GONE_S, async || {
+        .until("no node keeps its slot", GONE_S, async || {
             count_slots(&cluster, &name, &rest).await == 0
         })
         .await;
@@ -68,7 +68,7 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
         .await;
 }
 
-/// The primary has changed while it was away, and the new one has what it lacks.
+/// The primary has changed while it was down, and the new one has what it lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
     let mut cluster = TestCluster::start(3, Options::low_wal_retention()).await;
@@ -122,7 +122,7 @@ async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
     .await;
 }
 
-/// Slots of this name on all nodes, each with where it stands.
+/// The positions of the slots of this name on all nodes.
 async fn slot_positions(cluster: &TestCluster, name: &str, place: &str) -> Vec<String> {
     let query =
         format!("SELECT coalesce({place}::text, '') FROM pg_replication_slots WHERE slot_name = '{name}'");
@@ -139,7 +139,7 @@ async fn slot_positions(cluster: &TestCluster, name: &str, place: &str) -> Vec<S
     found
 }
 
-/// Subscribers and receivers of the log that are no members find their slots on whoever is primary.
+/// Subscribers and WAL receivers that are not members find their slots on every new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured() {
     let mut options = Options::long_lease().with("loop_wait: 2");
@@ -203,7 +203,7 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
 
     cluster
         .until(
-            "the old primary keeps no log for a slot that nobody reads",
+            "the old primary keeps no WAL for an unused slot",
             STARTUP_S,
             async || {
                 slot_positions(&cluster, "unlisted", "restart_lsn")
@@ -215,7 +215,7 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
 
     cluster.configure(new, r#"{"slots": null}"#).await;
     cluster
-        .until("nobody keeps them", STARTUP_S, async || {
+        .until("no node keeps them", STARTUP_S, async || {
             let left = slot_positions(&cluster, "archive", "restart_lsn").await;
             left.is_empty() && slot_positions(&cluster, "cdc", "restart_lsn").await.is_empty()
         })
@@ -247,7 +247,7 @@ async fn a_cascading_standby_keeps_streaming_when_its_upstream_fails() {
             is_upstream(&cluster, 1).await && !is_upstream(&cluster, 0).await
         })
         .await;
-    // The primary's slot for it keeps no log that it has.
+    // The primary's slot for it retains no WAL that it has received.
     let kept = "SELECT pg_current_wal_lsn() - restart_lsn < 1000000 FROM pg_replication_slots WHERE slot_name = 'node3'";
     cluster.fill_wal(0, 3).await;
     cluster
@@ -270,8 +270,8 @@ async fn a_cascading_standby_keeps_streaming_when_its_upstream_fails() {
     cluster.await_streaming(2, STARTUP_S).await;
 }
 
-/// From version 17 on PostgreSQL synchronizes logical slots itself, but not to a standby behind another one, and not a slot that somebody
-/// has created without `failover`, as Patroni does.
+/// From version 17 on PostgreSQL synchronizes logical slots itself, but not to a standby behind another one, and not a slot that was
+/// created without `failover`, as Patroni does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     let mut options = Options::long_lease().with("loop_wait: 2");
@@ -371,7 +371,7 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         )
         .await;
 
-    // A power cut that the primary does not survive: nobody is left to say that the copies are complete.
+    // The primary does not survive the power failure, so it cannot confirm that the copies are complete.
     sql(third, "INSERT INTO changes VALUES (3)").await;
     let has_it = async || {
         cluster.nodes[second]

@@ -1,4 +1,4 @@
-//! A second site: a whole cluster that follows the primary of another one, and takes over from it.
+//! A standby cluster follows the primary of another cluster, and takes over from it.
 
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
@@ -15,7 +15,7 @@ async fn status(node: &Node, path: &str) -> u16 {
     node.rest.get(path).await.map_or(0, |(status, _)| status)
 }
 
-/// The standby leader, if there is one and everybody else streams.
+/// The standby leader, if there is one and all other members stream.
 pub async fn standby_leader(cluster: &TestCluster) -> Option<usize> {
     let mut leader = None;
     for (i, node) in cluster.nodes.iter().enumerate() {
@@ -66,7 +66,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     };
     has(&second, "1").await;
     for node in &second.nodes {
-        assert_eq!(status(node, "/primary").await, 503, "nobody writes here");
+        assert_eq!(status(node, "/primary").await, 503, "no node accepts writes here");
     }
     assert_eq!(second.patroni_field(leader, "/role").await, "standby_leader");
 
@@ -99,7 +99,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
         })
         .await;
 
-    // The sites change places: the first one stops and follows, then the second one is promoted.
+    // The sites switch roles: the first one stops and follows, then the second one is promoted.
     let copy = inode(source);
     let change = format!(r#"{{"standby_cluster": {}}}"#, following(&second.nodes[next]));
     first.configure(0, &change).await;
@@ -221,7 +221,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     let mark = diverged.log().len();
     let (code, text) = crate::matriarch(&words).await;
     assert_eq!(code, 0, "{text}");
-    // The rebuild goes on under a restarted daemon.
+    // The rebuild continues under a restarted daemon.
     let copies = async || diverged.log_since(mark).contains("copying the data");
     second.until("the copy begins", RETURN_S, copies).await;
     second.nodes[rebuilt].kill_all();

@@ -72,12 +72,14 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
             .contains("slot-missing")
     };
     cluster
-        .until("no standby says that it lacks the slot", RETURN_S, async || {
-            !lacks().await
-        })
+        .until(
+            "no standby reports that it lacks the slot",
+            RETURN_S,
+            async || !lacks().await,
+        )
         .await;
 
-    // A slot that somebody else has created does not hold its consumer back.
+    // A slot that was created externally does not hold its consumer back.
     sql(
         &cluster,
         primary,

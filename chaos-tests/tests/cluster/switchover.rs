@@ -1,4 +1,4 @@
-//! An operator moves primacy: under writes, in every mode, to one who cannot come, by name, at a time.
+//! Switchovers: under load, in every mode, to an unavailable candidate, by name, and scheduled.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::POSTGRES_PORT;
@@ -8,13 +8,13 @@ async fn start_cluster(mode: Option<&'static str>) -> TestCluster {
     TestCluster::start(3, mode.map_or_else(Options::long_lease, Options::synchronous)).await
 }
 
-/// One synchronous standby, which stays it: nobody else is chosen when it is gone for less than a minute.
+/// A cluster with one synchronous standby, which is not replaced unless it is down for a minute.
 async fn with_fixed_synchronous_standby() -> TestCluster {
     let options = Options::synchronous("on").with("synchronous_standby_timeout: 60");
     TestCluster::start(3, options).await
 }
 
-/// The synchronous standby, and the one that is none.
+/// The synchronous standby, and the asynchronous one.
 async fn synchronous(cluster: &TestCluster, primary: usize) -> (usize, usize) {
     let others = cluster.others(primary);
     let standby = cluster.find("a synchronous standby", 20, async || {
@@ -43,7 +43,7 @@ async fn timeline(cluster: &TestCluster, node: usize) -> u32 {
         .expect("a timeline")
 }
 
-/// What scripts look for in the log of the new primary and of who was passed over; not again in every loop.
+/// Asserts that the lines that scripts look for are logged only once, on the new primary and on the other standby.
 async fn assert_logged_once(cluster: &TestCluster, new: usize, passed_over: usize, since: &[usize]) {
     let log = |node: usize| cluster.nodes[node].log_since(since[node]);
     let name = |node: usize| &cluster.nodes[node].name;
@@ -54,7 +54,7 @@ async fn assert_logged_once(cluster: &TestCluster, new: usize, passed_over: usiz
         name(new)
     );
     cluster
-        .until("both are calm", RETURN_S, async || {
+        .until("both are idle", RETURN_S, async || {
             log(new).contains(&leads) && log(passed_over).contains(&follows)
         })
         .await;
@@ -193,7 +193,7 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
     for pid in frozen {
         processes::thaw(pid);
     }
-    // It may have been seen to stand still before, or only then; or the primary stopped for so long that the third, which
+    // Its stall may have been detected before the request or during it; or the primary stopped for so long that the third node, which
     // has every row, took over.
     let called_off = (503, "Switchover failed");
     let refused = (
@@ -253,7 +253,7 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
     let (verdict, writes) = clients.verify(&cluster).await;
     verdict.assert_nothing_lost();
     let gap_s = oracle::gap_s(&writes, since);
-    eprintln!("gap {gap_s:.2} s beside a standby that stands still");
+    eprintln!("gap {gap_s:.2} s beside a stalled standby");
     assert!(gap_s < 10.0, "{gap_s} s without writes");
 }
 
@@ -302,14 +302,14 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     cluster.await_converged(RETURN_S).await;
 }
 
-/// Nobody else is there to tell what was acknowledged: only an operator's explicit word ends the wait.
+/// No remaining node knows what was acknowledged, so the failover needs an operator's explicit consent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmation() {
     let mut cluster = with_fixed_synchronous_standby().await;
     let old = cluster.await_primary(20, |_| true).await;
     let (standby, left) = synchronous(&cluster, old).await;
-    // The standby first, which nobody replaces yet: with the primary gone it would be elected within half a second. The
-    // data is gone for good, the votes are not.
+    // The standby first, which is not replaced yet: with the primary gone it would be elected within half a second. The data is lost
+    // permanently, the votes are not.
     for node in [standby, old] {
         cluster.nodes[node].kill_all();
     }
@@ -319,7 +319,7 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
     }
     let body = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[left].name);
     cluster
-        .until("a refusal that names the word", 30, async || {
+        .until("a refusal that names the option", 30, async || {
             let (status, text) = cluster.nodes[left].rest.request("POST", "/failover", &body).await;
             status == 412 && text.contains("accept_data_loss")
         })

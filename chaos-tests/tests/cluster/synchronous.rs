@@ -1,9 +1,9 @@
-//! Commits wait for standbys: nothing acknowledged is lost, and a failover waits for no lease.
+//! Synchronous replication: no acknowledged commit is lost, and a failover does not wait for lease expiry.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, oracle, processes};
 
-/// With a lease that outlasts the whole test: whoever waits for its end is late.
+/// The lease outlasts the test, so a failover that waits for its expiry times out.
 fn options(mode: &'static str) -> Options {
     Options {
         ttl: 60.0,
@@ -83,7 +83,7 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
         cluster.await_streaming(node, RETURN_S).await;
     }
     let clients = Clients::start(&cluster).await;
-    // From here on the primary alone has what it writes, so nobody is told that it is committed.
+    // From here on only the primary has its new WAL, so no commit is acknowledged.
     for process in cluster.nodes[old].postgres.processes() {
         if process.title().contains("walsender") {
             processes::freeze(process.pid);
@@ -109,7 +109,7 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_promotes_the_only_synchronous_standby() {
-    // Nobody else is chosen between the look and the fault.
+    // No other standby is chosen between the check and the fault.
     let mut cluster = TestCluster::start(3, options("on").with("synchronous_standby_timeout: 30")).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
@@ -136,7 +136,7 @@ async fn failover_promotes_the_only_synchronous_standby() {
     assert_eq!(
         names(&cluster, "on", &[new]),
         chosen,
-        "somebody else was promoted than who had everything"
+        "the promoted node is not the one with all WAL"
     );
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
@@ -157,7 +157,7 @@ async fn lost_standbys_leave_the_synchronous_set_and_are_added_again_when_they_r
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
-/// Somebody takes the standbys from commits past the daemon. What is acknowledged until they are back is on one disk only.
+/// Synchronous replication is disabled without the daemon. Until it is restored, acknowledged commits are on one disk only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_loss() {
     let mut cluster = cluster("quorum").await;
@@ -211,7 +211,7 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
-/// Whether those who led since the logs were this long have said both, in this order; the primary has heard of it by then.
+/// Whether the leaders have logged both messages, in this order, after these log offsets. The primary has been notified by then.
 fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
     let (alone, proved) = ("rule=unreplicated-commits", "rule=sync-settled");
     let log = cluster
@@ -246,7 +246,7 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
     let checkpointer = cluster.nodes[primary].postgres.checkpointer_pid();
     processes::freeze(checkpointer);
     cluster.nodes[primary].kill_daemon();
-    // The fault's witness: the others know that the primary's daemon is silent, for longer than they would need.
+    // Evidence of the fault: the others have found the primary's daemon unreachable for longer than a failover would take.
     cluster
         .until("the leader notices the silence", 20, async || {
             let explained = cluster.nodes[other].rest.get("/explain").await;
@@ -304,7 +304,7 @@ async fn load_balancers_find_the_synchronous_standbys_by_patronis_probes() {
             })
             .await;
         cluster
-            .until("nobody contradicts himself", RETURN_S, async || {
+            .until("the reports are consistent", RETURN_S, async || {
                 let mut log = 0;
                 for node in cluster.others(primary) {
                     let counts = cluster.nodes[node].rest.patroni(flag).await.as_deref() == Some("true");

@@ -1,4 +1,4 @@
-//! An error is never taken for a default: the step that needs the answer waits for it.
+//! Settings that cannot be read are not replaced by defaults: the step that needs them waits.
 
 use crate::RETURN_S;
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain};

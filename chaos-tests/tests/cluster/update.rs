@@ -173,7 +173,8 @@ async fn load(cluster: &TestCluster) -> Clients {
     clients
 }
 
-/// Checks that no commit was lost, and returns their number. The client of the proxies does not know its node, and is judged separately.
+/// Checks that no commit was lost, and returns their number. The client of the proxies does not know its node, and is checked
+/// separately.
 async fn verify(cluster: &TestCluster, clients: Clients) -> usize {
     let mut commits = 0;
     for writes in [

@@ -1,5 +1,4 @@
-//! The next major version takes over while clients write, and then the old one again. It needs a newer version than the one that the
-//! other tests use (`.ci/versions`).
+//! Major upgrades and their rollback under load. These tests need a newer version of PostgreSQL than the others use (`.ci/versions`).
 
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::cluster::chown_to_postgres;
@@ -133,7 +132,7 @@ async fn major_upgrade_cutover_and_rollback() {
     sql("CREATE TABLE counted (id serial PRIMARY KEY); INSERT INTO counted DEFAULT VALUES")
         .await
         .unwrap();
-    // Tables whose rows are found in unusual ways, or not by everybody.
+    // Tables whose rows are identified in unusual ways, or are not visible to every role.
     sql("CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE, n int); INSERT INTO deferred VALUES (1, 0)")
         .await
         .unwrap();

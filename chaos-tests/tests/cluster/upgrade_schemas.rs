@@ -1,4 +1,4 @@
-//! Major upgrades of everything that is not an ordinary row, judged by pg_dump and by the contents of the WAL archive.
+//! Major upgrades of everything that is not an ordinary row, checked by pg_dump and by the contents of the WAL archive.
 
 use crate::health::await_condition;
 use crate::upgrade::{Operator, READY_S, logical, upgradable};

@@ -53,7 +53,7 @@ async fn await_backed_up(cluster: &TestCluster, operator: &Operator) {
     cluster.until("a tested backup", READY_S, is_done).await;
 }
 
-/// Waits until every member has so many rows, in the places that it had before the upgrade.
+/// Waits until every member has this many rows, in the places that it had before the upgrade.
 async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
     cluster.await_converged(RETURN_S).await;
     for node in &cluster.nodes {

@@ -1,4 +1,4 @@
-//! A standby that was away for longer than its primary keeps its log.
+//! A standby was down for longer than its primary retains WAL.
 
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster};
 use std::os::unix::fs::MetadataExt;

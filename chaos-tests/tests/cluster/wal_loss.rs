@@ -28,7 +28,7 @@ async fn filled(options: Options) -> (TestCluster, usize) {
     (cluster, primary)
 }
 
-/// Waits until the cluster is whole, and checks the rows of every member. Returns the primary.
+/// Waits until the cluster has converged, and checks the rows of every member. Returns the primary.
 async fn await_rows(cluster: &TestCluster, expected: &str) -> usize {
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     assert_eq!(

@@ -1,4 +1,4 @@
-//! The watchdog: fed while the lease lives, disarmed when nothing is left, and the last resort when all stand still.
+//! The watchdog is fed while the lease is valid, is disarmed when no process is left, and resets a node whose daemon and guard hang.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::watchdog_device::WatchdogDevice;
@@ -64,10 +64,10 @@ async fn the_watchdog_resets_a_node_with_stalled_daemon_and_guard_before_failove
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
     let guard = cluster.nodes[old].guard_pid().expect("a guard runs");
-    // PostgreSQL runs on, and nobody is left to end it: without the device two nodes would write.
+    // PostgreSQL keeps running, and no process can stop it: without the device two nodes would accept writes.
     cluster.nodes[old].freeze_daemon();
     processes::freeze(guard);
-    // PostgreSQL's own rows flow until the reset, so the flow that counts begins with another primary.
+    // The old primary accepts writes until the reset, so only those on another primary count.
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     clients.await_writes(&cluster).await;
     let seen = devices[old].activity();
@@ -84,7 +84,7 @@ async fn the_watchdog_resets_a_node_with_stalled_daemon_and_guard_before_failove
     let ahead_ms = first.saturating_sub(seen.resets[0]) / 1_000_000;
     println!("reset {ahead_ms} ms before another node's first acknowledgement");
     assert!(seen.resets[0] < first);
-    // Its child was killed by the reset: only now is that noted.
+    // The reset killed the daemon, which is reaped only now.
     cluster.nodes[old].reap();
     cluster.nodes[old].start();
     cluster.await_streaming(old, RETURN_S).await;

@@ -1,4 +1,4 @@
-//! Cuts inside a switch under load, and a short run of chaos. Needs root, else each test says that it was skipped.
+//! Network partitions under load, and a short chaos run. Without root, each test is reported as skipped.
 
 use matriarch_base::clock::boot_ns;
 use matriarch_chaos::chaos::fault::{Fault, InjectedFault};
@@ -18,14 +18,14 @@ use matriarch_chaos::writer::{self, Writer};
 use matriarch_chaos::{Options, oracle, retried};
 use std::time::Duration;
 
-/// Far more than a failover by an ended lease may take (ttl + 0.3 s).
+/// Far more than a failover by lease expiry may take (ttl + 0.3 s).
 const FAILOVER_S: u64 = 60;
-/// Everybody must be back within this time.
+/// All nodes must recover within this time.
 const HEALTH_S: u64 = 120;
 const TTL_MS: u64 = 2_000;
-/// A busy machine may be silent for longer than it should, and primacy moves then.
+/// A busy machine may be unresponsive for long enough to cause a failover.
 const ATTEMPTS: usize = 3;
-/// Rows that show that writes flow.
+/// Rows that show that writes succeed.
 const MIN_WRITES: usize = 50;
 
 fn plan() -> Plan {
@@ -52,7 +52,7 @@ async fn with_fault(
     let load = Load::start(&testbed.cluster).await.unwrap();
     assert!(
         load.await_commits(20, FAILOVER_S).await,
-        "no writes flow before the fault"
+        "no writes succeed before the fault"
     );
     // This is setup, not a retry: nothing is injected while a busy node does not report in time that it is the primary.
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
@@ -72,11 +72,11 @@ async fn with_fault(
         until,
         over: boot_ns(),
     };
-    let took = testbed.await_health(HEALTH_S).await.expect("everybody is back");
+    let took = testbed.await_health(HEALTH_S).await.expect("all nodes recover");
     eprintln!("healthy {took:.1} s after the end of {}", fault.name());
     assert!(
         load.await_commits(20, FAILOVER_S).await,
-        "no writes flow after the fault"
+        "no writes succeed after the fault"
     );
     let history = load.stop().await;
     let verdict = run::check_final_state(testbed, &history, std::slice::from_ref(&healed), &plan())
@@ -162,10 +162,10 @@ fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced()
     });
 }
 
-/// Without it the lease would run out, and primacy would move for nothing: the third node hears everybody.
+/// Otherwise the lease would expire and cause a needless failover: the third node reaches both others.
 #[test]
 fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
-    // The lead is to move after 1.75 s, before a fence that only the third node's knocks at its port keep away.
+    // Leadership must move after 1.75 s, before a fence that only the third node's probes of the port prevent.
     let options = Options {
         ttl: 4.0,
         ..Options::synchronous("quorum")
@@ -221,7 +221,7 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
     let handed_over = cluster.raft_leader().await == Some(3 - primary - leader);
     let dropped = testbed.network.dropped_packets(name).unwrap();
     eprintln!(
-        "handed over: {handed_over}, new connections: {}, packets swallowed {dropped:?}",
+        "handed over: {handed_over}, new connections: {}, packets dropped {dropped:?}",
         client.connections() - before
     );
     assert!(dropped.iter().all(|packets| *packets > 0), "{dropped:?}");
@@ -265,7 +265,7 @@ fn failover_when_incoming_traffic_of_the_primary_is_dropped() {
 async fn await_elsewhere(load: &Load, injected: &InjectedFault) {
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
     while !load.has_committed_elsewhere(&injected.nodes, injected.since) {
-        assert!(boot_ns() < end, "nobody took over");
+        assert!(boot_ns() < end, "no node took over");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
     assert!(load.await_commits(100, FAILOVER_S).await, "writes stopped again");

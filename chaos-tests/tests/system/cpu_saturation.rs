@@ -1,5 +1,5 @@
-//! A saturated processor moves nothing. No other test runs meanwhile.
-//! `make bench-calm` does it for minutes, with more, and with busy queries.
+//! CPU saturation causes no failover. No other test runs meanwhile. `make bench-calm` runs for minutes, with more processes and with
+//! busy queries.
 
 use matriarch_chaos::cpu_load::{self, CpuLoad, Load};
 use matriarch_chaos::{Options, TestCluster, Writer, writer};
@@ -34,7 +34,7 @@ async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
     assert_eq!(
         cluster.patroni_field(primary, "/matriarch/epoch").await,
         epoch,
-        "primacy moved"
+        "the primary changed"
     );
     assert_eq!(
         cluster.nodes[primary].postgres.postmaster_pid(),

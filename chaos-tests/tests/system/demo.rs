@@ -1,4 +1,4 @@
-//! `matriarch demo` as a person uses it: it forms, it is hurt, it heals, and Ctrl-C leaves nothing behind.
+//! `matriarch demo` starts, recovers from faults, and leaves nothing behind after Ctrl-C.
 
 use matriarch_base::sys::permits_real_time;
 use matriarch_chaos::addresses::Addresses;
@@ -14,7 +14,7 @@ use tokio::process::{Child, ChildStdout, Command};
 
 /// REST port of the demo's first node.
 const FIRST_REST: u16 = 8008;
-/// How often a condition is looked at that sends no event.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(100);
 
 /// A running demo whose plain lines are read. Dropping it ends what is left, also when the test fails.
@@ -45,15 +45,15 @@ impl Demo {
         }
     }
 
-    /// Something is about to be done to it: from now on only what it says afterwards counts.
+    /// Ignores the output so far in later waits.
     async fn forget(&mut self) {
         let at_hand = async { while self.read().await.is_some() {} };
         let _ = tokio::time::timeout(POLL, at_hand).await;
         self.before = self.seen.len();
     }
 
-    /// Waits for a line that holds `wanted`, wherever it stands among those that count, and returns it: two things that
-    /// happen at about the same time are told in any order.
+    /// Waits for a line that contains `wanted`, anywhere since the last `forget`, and returns it. Concurrent events are printed in any
+    /// order.
     async fn line(&mut self, wanted: &str, deadline_s: u64) -> String {
         if let Some(line) = self.seen[self.before..].iter().find(|line| line.contains(wanted)) {
             return line.clone();
@@ -104,7 +104,7 @@ fn victim(line: &str) -> i32 {
         .unwrap_or_else(|| panic!("no pid in {line:?}"))
 }
 
-/// Waits until one node is primary and both others stream; says which one it is.
+/// Waits until one node is primary and both others stream; returns the primary.
 async fn await_converged(ip: Ipv4Addr) -> u16 {
     let probe = async || {
         let (mut primary, mut streaming) = (None, 0);
@@ -129,7 +129,7 @@ async fn await_converged(ip: Ipv4Addr) -> u16 {
     };
     tokio::time::timeout(Duration::from_secs(60), wait)
         .await
-        .expect("the demo's nodes are whole again")
+        .expect("the demo's nodes have converged")
 }
 
 /// Runs a command line of the demo, and returns its output. A failure is retried, which makes the test flaky.

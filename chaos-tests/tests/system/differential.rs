@@ -24,7 +24,7 @@ const STREAMS: u64 = 240;
 const STEPS: u64 = 14;
 const PROXY_PORT: u16 = 5_000;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// In a switchover the old server can be asked for so long.
+/// How long the old server remains available in a switchover.
 const SWITCHOVER: Duration = Duration::from_millis(80);
 /// How an idle session ends that cannot be moved.
 const ENDED: &str = "57P01";
@@ -55,9 +55,9 @@ enum Step {
     Query(String),
     /// Messages of the extended protocol, with a Sync at the end.
     Extended(Vec<(u8, Vec<u8>)>),
-    /// Somebody else changes something, in both databases.
+    /// Another session changes something, in both databases.
     Meanwhile(String),
-    /// Somebody else changes what the role gets at its next log-in.
+    /// Another session changes the role's settings for its next login.
     Role(String),
     /// The primary changes: planned, or lost.
     Move { planned: bool },
@@ -224,7 +224,7 @@ fn stream(seed: u64) -> Vec<Step> {
     steps
 }
 
-/// What a server says, without what differs between two databases.
+/// A backend message, without what differs between two databases.
 type Message = (u8, Vec<u8>);
 
 /// A connection that speaks the protocol by hand.
@@ -277,7 +277,7 @@ impl Session {
             bytes.extend(u32::try_from(body.len() + 4).unwrap().to_be_bytes());
             bytes.extend(body);
         }
-        // A session that has ended has said why.
+        // A terminated session has already received its error.
         let _ = self.stream.write_all(&bytes);
     }
 
@@ -285,7 +285,7 @@ impl Session {
         self.exchange(&[(b'Q', format!("{text}\0").into_bytes())])
     }
 
-    /// Until the server is ready for more, or has gone.
+    /// Reads until ReadyForQuery or the end of the connection.
     fn receive(&mut self) -> Vec<Message> {
         let mut all = Vec::new();
         loop {
@@ -416,7 +416,7 @@ struct Worker {
 #[derive(Default)]
 struct Tally {
     moves: AtomicU64,
-    /// Why sessions ended, as they were told.
+    /// The errors with which sessions ended.
     ended: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -455,7 +455,7 @@ impl Worker {
         self.epoch += 1;
         self.proxy
             .set_primary(self.epoch, Some((next, POSTGRES_PORT)), None);
-        // A request that overtook the order would still reach the old primary, and correctly end with 40003.
+        // A query that overtook the control message would still reach the old primary, and correctly end with 40003.
         let has_arrived = || {
             let mut probe = Session::open((self.at[0], self.port), &self.user, &self.proxied);
             describe(&probe.query("SELECT inet_server_addr()")).contains(&next.to_string())

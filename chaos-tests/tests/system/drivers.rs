@@ -142,14 +142,14 @@ impl Session {
 
     async fn read_response(&mut self) -> String {
         let answer = tokio::time::timeout(WAIT_LIMIT, self.answers.next_line()).await;
-        let answer = answer.unwrap_or_else(|_| panic!("{} says nothing for {WAIT_LIMIT:?}", self.name));
+        let answer = answer.unwrap_or_else(|_| panic!("{} prints nothing for {WAIT_LIMIT:?}", self.name));
         answer
             .unwrap()
             .unwrap_or_else(|| panic!("{} has ended", self.name))
     }
 }
 
-/// What the proxies say of sessions that were moved, and why others were not.
+/// The proxies' metrics on moved sessions, and on why others were not moved.
 async fn moves(cluster: &TestCluster) -> String {
     let mut reported = String::new();
     for node in &cluster.nodes {
@@ -221,14 +221,14 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     let same = |answers: &[String]| answers.iter().all(|answer| answer == "same");
     assert!(same(&all(&mut sessions, "ask").await));
 
-    // At rest: nobody notices more than a pause.
+    // Idle sessions notice only a pause.
     let next = cluster.others(primary)[0];
     cluster.switch_over(primary, next).await;
     let answers = all(&mut sessions, "ask").await;
     assert!(same(&answers), "after a switchover: {}", moves(&cluster).await);
     cluster.await_converged(RETURN_S).await;
 
-    // In a transaction: it is broken, or committed, and everybody is told which.
+    // A transaction is aborted or committed, and its client learns which.
     let started = all(&mut sessions, "begin").await;
     assert!(started.iter().all(|answer| answer == "begun"));
     cluster.switch_over(next, primary).await;
@@ -248,11 +248,11 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     );
     cluster.await_converged(RETURN_S).await;
 
-    // The server is killed: nobody can ask it what a session has there.
+    // The server is killed, so the state of its sessions cannot be read.
     assert!(same(&all(&mut sessions, "ask").await));
     let servers = cluster.nodes[primary].postgres.processes();
     cluster.nodes[primary].postgres.kill_postmaster();
-    // A question that its backend still takes is in doubt when that ends.
+    // A query that its backend still receives is in doubt when that exits.
     cluster
         .until("every backend has ended", 20, async || {
             servers.iter().all(|server| !processes::is_alive(server.pid))

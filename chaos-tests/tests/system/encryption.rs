@@ -1,4 +1,4 @@
-//! Clients that encrypt, and the ways in which they log in, at the built-in proxy in front of one real server.
+//! TLS and authentication methods at the built-in proxy, in front of one real server.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::chown_to_postgres;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const PORT: u16 = 5_000;
 const NAME: &str = "primary.example";
 const WAIT: Duration = Duration::from_secs(20);
-/// A session that somebody ends is told at once; before, the proxy thought about it for a second and a half.
+/// A terminated session must get its error without delay.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
 /// Users and how `pg_hba.conf` lets them in; all have the password `secret`.
@@ -101,7 +101,7 @@ impl Site {
         psql(&to, "", sql).unwrap()
     }
 
-    /// What psql says, with more options of libpq, through the proxy.
+    /// The output of psql through the proxy, with additional libpq options.
     fn through(&self, options: &str, sql: &str) -> Result<String, String> {
         let to = format!(
             "host={NAME} hostaddr={} port={PORT} dbname=postgres connect_timeout=20 {options}",
@@ -145,7 +145,7 @@ fn psql(to: &str, password: &str, sql: &str) -> Result<String, String> {
     }
 }
 
-/// What the server says of its side of the session.
+/// The server's view of the session.
 const SIDE: &str = "SELECT session_user || ' ' || ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
 #[test]
@@ -183,7 +183,7 @@ fn every_authentication_method_and_sslmode_works_through_the_proxy() {
     );
 }
 
-/// The proxy asks as superuser what a role is. An operator that somebody has made must not be called then.
+/// The proxy looks up roles as a superuser, which must not call user-defined operators.
 #[test]
 fn the_proxys_superuser_queries_never_call_user_defined_functions() {
     let site = Site::open();
@@ -202,7 +202,7 @@ fn the_proxys_superuser_queries_never_call_user_defined_functions() {
 #[test]
 fn a_half_closed_client_gets_its_results_and_termination_is_relayed_immediately() {
     let site = Site::open();
-    // It says nothing more, and still hears.
+    // It stops sending, but still receives.
     let mut stream = site.raw();
     stream
         .write_all(b"Q\0\0\0\x1eSELECT 'a' || pg_sleep(0)\0")
@@ -221,7 +221,7 @@ fn a_half_closed_client_gets_its_results_and_termination_is_relayed_immediately(
     stream.read_to_end(&mut answer).unwrap();
     let waited = Duration::from_nanos(matriarch_base::clock::boot_ns() - started);
     assert!(String::from_utf8_lossy(&answer).contains("57P01"), "{answer:?}");
-    assert!(waited < AT_ONCE, "told after {waited:?}");
+    assert!(waited < AT_ONCE, "notified after {waited:?}");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn an_invalid_startup_packet_gets_the_same_error_as_from_postgresql() {
         // Protocol 2.
         ([&[0, 0, 0, 16, 0, 2, 0, 0][..], b"trusted\0"].concat(), "0A000"),
         (unended, "08P01"),
-        // Something stands behind the question for encryption: it would be taken for encrypted.
+        // Data that follows the SSLRequest could be mistaken for encrypted data.
         (
             [&[0, 0, 0, 8, 4, 210, 22, 47][..], b"\0\0\0\x08\0\x03\0\0"].concat(),
             "08P01",

@@ -1,9 +1,9 @@
-//! Clusters without Matriarch, in which the judge must find what Matriarch prevents: a judge that never frowns is none.
+//! Clusters without Matriarch, in which the oracle must detect the violations that Matriarch prevents.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{Options, PinnedWriter, TestCluster, Writer, oracle, plain, processes, writer};
 
-/// A primary and a standby that nobody looks after, in the places of two nodes.
+/// An unmanaged primary and standby, in the directories of two nodes.
 async fn unmanaged_pair() -> TestCluster {
     let cluster = TestCluster::new(2, Options::default());
     let (primary, standby) = (&cluster.nodes[0], &cluster.nodes[1]);

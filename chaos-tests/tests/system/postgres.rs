@@ -1,4 +1,4 @@
-//! The hands on a real PostgreSQL: create, copy, stream, crash, promote past a reserved timeline, rewind.
+//! Operations on a real PostgreSQL: create, clone, stream, crash, promote past a reserved timeline, rewind.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::processes;
@@ -164,7 +164,7 @@ impl Node {
         }
     }
 
-    /// A probe's answer; a machine that was busy for a second is asked again.
+    /// The result of a probe; retries if the machine was busy.
     async fn probed(&self) -> Probe {
         self.until("answer", |_| true).await
     }
@@ -285,7 +285,7 @@ async fn standby(dir: &Path, name: &str, of: &Node) -> Node {
         }
         last
     });
-    // A copy that is given up leaves nothing that starts, and is no hindrance to the next one. It is too slow to end.
+    // An abandoned clone leaves nothing that can start, and does not block the next one. This one is too slow to complete.
     let mut slow = node.setup.clone();
     slow.basebackup_options = vec!["--max-rate=1M".to_owned()];
     let slow = Postgres::new(slow).unwrap().new_data();
@@ -332,7 +332,7 @@ async fn quoted_values_reach_the_server() {
     assert_eq!(probe.pending_restart, [expected]);
     let log = std::fs::read_to_string(format!("{}.log", node.data_dir.display())).unwrap();
     assert!(!log.contains("secret"));
-    // It would log what runs now and then.
+    // It would periodically write the running transactions to the WAL.
     let writer = processes::of(&node.data_dir)
         .into_iter()
         .find(|process| process.title().contains("background writer"));
@@ -404,7 +404,7 @@ async fn full_lifecycle() {
     assert!(hint.is_some_and(|hint| end_a.lsn.behind(hint) < 16384));
     assert_eq!(a.postgres.wal().end(None).await.unwrap(), Some(end_a));
 
-    // The standby stops receiving; what it received is what its disk says.
+    // The standby stops receiving; its received position matches the WAL on its disk.
     let received = b
         .until("end of the stream", |probe| probe.wal_receiver.is_none())
         .await

@@ -1,4 +1,4 @@
-//! The built-in proxy alone, in front of a server that does nothing: what crowds cost it.
+//! The resource usage of the built-in proxy with many connections, in front of a stub server.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::standalone_proxy::{ProxySetup, StandaloneProxy};
@@ -10,10 +10,10 @@ use std::time::Duration;
 const PORT: u16 = 5_000;
 /// A tenth of what is promised for 10,000 clients (150 MiB).
 const MOST_KIB: u64 = 15 << 10;
-/// Memory that an allocator keeps of a crowd that has gone.
+/// Memory that the allocator may retain after the connections are closed.
 const KEPT_KIB: u64 = 3 << 10;
 const CLEANUP_S: u64 = 20;
-/// Counters are told every half a second.
+/// The proxy reports its counters twice a second.
 const STATUS_DELAY: Duration = Duration::from_secs(30);
 
 struct Site {
@@ -97,7 +97,7 @@ async fn invalid_connections_are_counted_and_closed_without_delaying_clients() {
     connections::median_latency_us(&mut client).await.unwrap();
     drop(stub_server::log_in(site.at, PORT).await.unwrap());
     let count = u64::try_from(streams.len()).unwrap();
-    // Those that began to shake hands are shown out when their time is over, though they stay at the door.
+    // Connections that stall in the handshake are closed after the timeout.
     site.counted("garbage", count).await;
     site.proxy.await_descriptors(descriptors + 2, CLEANUP_S).await;
     connections::median_latency_us(&mut client).await.unwrap();

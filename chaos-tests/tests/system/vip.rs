@@ -1,4 +1,4 @@
-//! The virtual address between three machines of our own: it is where the primary is, and the neighbours know.
+//! The virtual IP on three nodes: it follows the primary, and is announced to the neighbors.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::network::CLIENT_INTERFACE;
@@ -17,10 +17,10 @@ const ADDRESS: &str = "10.77.0.200";
 /// Of the built-in proxy, for writers.
 const PROXY_PORT: u16 = 5_000;
 const ADDRESS_V6: &str = "fd77::200";
-/// Ten times what a failover by an ended lease may take (ttl + 0.3 s, ttl being 6 s at most).
+/// Ten times what a failover by lease expiry may take (ttl + 0.3 s, ttl being 6 s at most).
 const FAILOVER_S: u64 = 63;
 const RETURN_S: u64 = 90;
-/// Attempts at what a busy machine may spoil: a proxy that is silent for a moment gives the address up rightly.
+/// Attempts allowed on a busy machine, where a briefly unresponsive proxy correctly loses the address.
 const ATTEMPTS: usize = 3;
 
 fn options(address: &str) -> Options {
@@ -225,7 +225,7 @@ fn current_holder(testbed: &Testbed) -> Option<usize> {
     };
     let mut held_by = all();
     if held_by.len() > 1 {
-        // It may have moved between two looks.
+        // It may have moved between two checks.
         held_by = all();
     }
     assert!(held_by.len() < 2, "the address is at nodes {held_by:?}");
@@ -288,7 +288,7 @@ fn the_virtual_ip_follows_a_running_proxy() {
             let mut comes_back = 0;
             let second = loop {
                 let first = await_holder(testbed, |_| true).await;
-                // The proxy hangs, and nobody else: its daemon gives the address up.
+                // Only the proxy hangs, and its daemon releases the address.
                 let hung = testbed.cluster.nodes[first].proxy_pid().expect("its proxy runs");
                 processes::freeze(hung);
                 await_holder(testbed, |node| node != first).await;
@@ -302,12 +302,12 @@ fn the_virtual_ip_follows_a_running_proxy() {
                 assert!(comes_back < ATTEMPTS, "it has no reason to come back");
                 retried!("the virtual IP returned to the node whose proxy was frozen");
             };
-            // Everything of the node is killed and nobody is left to remove the address: the kernel does.
+            // Every process of the node is killed, so the kernel removes the address.
             testbed.cluster.nodes[second].kill_all();
             let third = await_holder(testbed, |node| node != second).await;
             testbed.cluster.nodes[second].start();
             testbed.cluster.await_converged(RETURN_S).await;
-            // The daemon hangs: its proxy lives on, and its address ends with what the kernel was told.
+            // The daemon hangs: its proxy keeps running, and the address expires with its lifetime.
             testbed.cluster.nodes[third].freeze_daemon();
             await_holder(testbed, |node| node != third).await;
             testbed.cluster.nodes[third].thaw_daemon();
@@ -430,7 +430,7 @@ fn no_client_hangs_when_the_virtual_ip_leaves_a_proxy() {
     });
 }
 
-/// A client that knows where the address is says nothing any more, and is told that it is elsewhere.
+/// An idle client that has cached the address learns of its move from the announcement alone.
 async fn assert_move_is_announced(testbed: &mut Testbed, address: &str) {
     testbed.start().await.unwrap();
     let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
@@ -438,7 +438,7 @@ async fn assert_move_is_announced(testbed: &mut Testbed, address: &str) {
         let hardware = hardware(testbed, node);
         let known = async || {
             if asks {
-                // Refused or not: the kernel has to know the neighbour to be told.
+                // Even a refused connection creates the neighbor entry that the announcement updates.
                 let to = SocketAddr::new(address.parse().unwrap(), POSTGRES_PORT);
                 let _ = TcpStream::connect_timeout(&to, Duration::from_secs(1));
             }

@@ -1,4 +1,4 @@
-//! A saturated processor: no primary may change by them alone, and a lost node is still replaced.
+//! CPU saturation: it must cause no failover by itself, and a lost node must still be replaced.
 
 use super::seconds;
 use matriarch_base::clock::boot_ns;
@@ -17,7 +17,7 @@ const LOADS: [Load; 4] = [
     Load::Processes(300),
 ];
 
-/// One line for each load, and what a killed node costs with it and without.
+/// Returns a row for each load, and the write pause after a node is killed with and without it.
 pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, only: &str) -> String {
     cpu_load::pin_to_one_cpu();
     let mut text = format!(
@@ -75,7 +75,8 @@ async fn epoch(cluster: &TestCluster, node: usize) -> u64 {
     value.and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
 }
 
-/// Kills the primary's node with everything on it, and starts it again when writes flow. Returns the gap and all of the client's writes.
+/// Kills the primary's node with everything on it, and starts it again when writes succeed. Returns the gap and all of the client's
+/// writes.
 async fn killed(cluster: &mut TestCluster, client: Writer) -> (f64, Vec<Write>) {
     let (primary, _) = cluster.await_separate_raft_leader(HEAL_S).await;
     client.await_writes(cluster, 20, HEAL_S).await;

@@ -1,5 +1,5 @@
-//! What heartbeats alone cost on this machine: a thread that sends two every 50 ms over loopback and reads the answers, as
-//! Raft's leader has to, and two threads that answer. The floor under what an idle node costs.
+//! The CPU cost of bare heartbeats, as the floor for an idle node: one thread sends two every 50 ms over loopback, as a Raft leader
+//! does, and two threads respond.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -21,7 +21,7 @@ pub(crate) struct Heartbeats {
     followers: Vec<JoinHandle<io::Result<u64>>>,
 }
 
-/// Processor time, nanoseconds.
+/// CPU time, nanoseconds.
 pub(crate) struct Cost {
     /// Of the thread that sends two.
     pub(crate) leader_ns: u64,

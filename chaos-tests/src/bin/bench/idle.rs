@@ -1,13 +1,13 @@
-//! What a cluster costs in which nothing happens.
+//! The resource usage of an idle cluster.
 
 use crate::heartbeats::Heartbeats;
 use matriarch_chaos::{Options, TestCluster, node::Node, processes};
 use std::time::Duration;
 
-/// Time for the cluster to come to rest after it has formed.
+/// Time for the cluster to become idle after its bootstrap.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// Memory and processor time for each process of each node, and how far the Raft log has grown.
+/// Memory and CPU time for each process of each node, and how far the Raft log has grown.
 pub(crate) async fn measure(ttl: f64, seconds: u64) -> String {
     let cluster = TestCluster::start(
         3,

@@ -43,7 +43,7 @@ struct Arguments {
     /// Also write the pauses to this file as an SVG chart.
     #[arg(long)]
     chart: Option<std::path::PathBuf>,
-    /// Measure memory, processor time and log entries of an idle cluster instead.
+    /// Measure memory, CPU time and log entries of an idle cluster instead.
     #[arg(long)]
     idle: bool,
     /// Measure Patroni with etcd and HAProxy beside Matriarch instead, from packages that are fetched now.
@@ -61,10 +61,10 @@ struct Arguments {
     /// With --proxy: clients and servers encrypt.
     #[arg(long)]
     tls: bool,
-    /// With `--proxy`: sessions that come and go, to see what is left of them.
+    /// With `--proxy`: the number of short sessions in the leak test.
     #[arg(long, default_value_t = 100_000)]
     visits: usize,
-    /// With `--proxy`: only Matriarch and HAProxy, one right after the other for so many rounds.
+    /// With `--proxy`: only Matriarch and HAProxy, one right after the other for this many rounds.
     #[arg(long)]
     duel: Option<usize>,
     /// Measure planned switchovers under pgbench that comes through the proxies instead.
@@ -73,7 +73,7 @@ struct Arguments {
     /// Connections of that pgbench.
     #[arg(long, default_value_t = 100)]
     clients: usize,
-    /// Measure an upgrade to this major version of PostgreSQL, and the way back, instead.
+    /// Measure an upgrade to this major version of PostgreSQL, and its rollback, instead.
     #[arg(long, value_name = "VERSION")]
     upgrade: Option<u32>,
     /// With `--upgrade`: the number of databases.
@@ -88,7 +88,7 @@ struct Arguments {
     /// Size of pgbench's tables, in units of 15 MB. With 0, the pauses are not measured under load.
     #[arg(long, default_value_t = 65)]
     scale: u32,
-    /// Measure what saturated processors do to a healthy cluster instead.
+    /// Measure what saturated CPUs do to a healthy cluster instead.
     #[arg(long)]
     calm: bool,
     /// With `--calm`: how long each load lasts.

@@ -117,7 +117,7 @@ fn pgbench(node: &Node, port: u16, sslmode: &str, arguments: &str) -> Child {
         .expect("pgbench starts")
 }
 
-/// Starts a pgbench whose clients are idle for so many seconds and then run a query, and waits until all are connected.
+/// Starts a pgbench whose clients are idle for this many seconds and then run a query, and waits until all are connected.
 async fn idle_sessions(
     cluster: &TestCluster,
     primary: &Node,

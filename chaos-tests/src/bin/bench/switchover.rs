@@ -1,8 +1,8 @@
-//! Planned switchovers under pgbench that comes through the proxies: how long its clients stand still, and what they are told.
+//! Switchovers while pgbench runs through the proxies: how long its clients stall, and which errors they get.
 //!
-//! Each node's proxy gets a share of the connections. Three numbers of each switchover: the longest time in which no
-//! transaction at all was completed, the longest one of a single client (which waits for others' row locks too, so the
-//! longest of the seconds before stands beside it), and clients that were sent away.
+//! Each node's proxy gets a share of the connections. Each switchover yields three numbers: the longest time without any completed
+//! transaction; the longest single transaction, compared with that of the preceding seconds because it includes waits for row locks;
+//! and the number of aborted clients.
 
 use super::{seconds, spread, spread_counts};
 use matriarch_base::clock::{boot_ns, wall_ms};
@@ -16,9 +16,9 @@ use tokio::process::{Child, Command};
 const RW: u16 = 15_000;
 /// How long pgbench runs at most, seconds.
 const RUN_S: u64 = 900;
-/// It connects, and runs for a while, before the order; and as long after it.
+/// How long pgbench runs before the request, and after it.
 const SETTLE: Duration = Duration::from_secs(4);
-/// The seconds before the order that are compared with.
+/// The baseline period before the request.
 const WARM_US: u64 = 2_500_000;
 /// A cluster that does not heal within this time ends the measurement.
 const HEAL_S: u64 = 60;
@@ -54,7 +54,7 @@ pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String
         for trial in 1..=trials {
             one(&cluster, protocol, clients, &mut row).await;
             eprintln!(
-                "{protocol} {trial}/{trials}: pause {:.3} s, longest {:.3} s (before {:.3} s), order {:.3} s, {} sent away, {} moved",
+                "{protocol} {trial}/{trials}: pause {:.3} s, longest {:.3} s (before {:.3} s), request {:.3} s, {} aborted, {} moved",
                 row.pauses_s.last().unwrap(),
                 row.longest_s.last().unwrap(),
                 row.before_s.last().unwrap(),
@@ -116,7 +116,7 @@ struct Load {
     log: PathBuf,
 }
 
-/// Completed transactions as (completion, duration), microseconds of the wall clock; clients that were sent away.
+/// Completed transactions as (completion, duration) in microseconds of the wall clock, and the number of aborted clients.
 type Done = (Vec<(u64, u64)>, usize);
 
 impl Load {
@@ -172,7 +172,7 @@ async fn one(cluster: &TestCluster, protocol: &str, clients: usize, row: &mut Ro
     under_load(cluster, protocol, clients, row, request).await;
 }
 
-/// Gives an order while pgbench runs through the proxies, and adds what its clients noticed.
+/// Runs a request while pgbench runs through the proxies, and records the effect on its clients.
 pub(super) async fn under_load(
     cluster: &TestCluster,
     protocol: &str,
@@ -192,7 +192,7 @@ pub(super) async fn under_load(
     let left_s = RUN_S as f64 - SETTLE.as_secs_f64() - seconds(boot_ns() - started);
     assert!(
         left_s > 0.0,
-        "the load has ended before the order, so it has not seen the pause"
+        "the load has ended before the request, so it has not seen the pause"
     );
     row.requests_s.push(seconds(boot_ns() - started));
     tokio::time::sleep(SETTLE).await;
@@ -224,7 +224,7 @@ pub(super) async fn under_load(
         .push(micros(pause.max().expect("transactions after the switchover")));
 }
 
-/// Sessions that all proxies have taken along so far.
+/// The number of sessions that all proxies have moved so far.
 async fn moved(cluster: &TestCluster) -> usize {
     let mut sum = 0;
     for node in &cluster.nodes {

@@ -1,5 +1,5 @@
-//! `make bench-upgrade`: how long writes stand still while another major version takes over under pgbench, and when the old one returns;
-//! beside it `pg_upgrade --link` on the same data.
+//! `make bench-upgrade`: the write pause of a major upgrade's cutover and rollback under pgbench, compared with `pg_upgrade --link` on
+//! the same data.
 
 use super::switchover::{Row, fill, options, under_load};
 use super::{Arguments, seconds, spread, spread_counts};
@@ -33,7 +33,7 @@ async fn ready(cluster: &TestCluster) {
     tokio::time::sleep(SETTLE).await;
 }
 
-/// Spreads so many tables, each with a row, a sequence and two indexes, over so many databases.
+/// Spreads this many tables, each with a row, a sequence and two indexes, over this many databases.
 fn create_schema(host: &str, databases: usize, tables: usize) {
     let sql = |database: &str, text: &str| {
         let address = format!(
@@ -101,7 +101,7 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
                 })
                 .await;
                 eprintln!(
-                    "{clients} clients, {} {trial}/{trials}: pause {:.3} s, longest {:.3} s, {} sent away",
+                    "{clients} clients, {} {trial}/{trials}: pause {:.3} s, longest {:.3} s, {} aborted",
                     words[0],
                     row.pauses_s.last().unwrap(),
                     row.longest_s.last().unwrap(),

@@ -94,7 +94,7 @@ impl Test {
     }
 }
 
-/// A running test. Dropping it ends its processes and removes its files.
+/// A running test. Dropping it stops its processes and removes its files.
 pub(crate) struct Job {
     pub(crate) test: Test,
     child: Child,

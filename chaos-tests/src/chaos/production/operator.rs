@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio::task::JoinHandle;
 
-/// After so many seconds the operator interrupts a command.
+/// After this many seconds the operator interrupts a command.
 const DEADLINE_S: &str = "30";
 /// How long the cluster is left paused.
 const PAUSED: Duration = Duration::from_secs(2);

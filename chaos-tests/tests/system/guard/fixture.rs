@@ -1,4 +1,4 @@
-//! One guard with its data directory and its PostgreSQL, and waiting for what they do.
+//! A fixture with one guard, its data directory and its PostgreSQL.
 
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_guard::{Guard, GuardOptions, GuardState, Signal, StartSpec};
@@ -14,12 +14,12 @@ use tokio_postgres::{Client, NoTls};
 
 pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
-/// One of PostgreSQL's programs.
+/// One of PostgreSQL's binaries.
 pub(crate) fn program(name: &str) -> PathBuf {
     matriarch_chaos::plain::bin_dir().join(name)
 }
 
-/// PostgreSQL refuses to run as root; whoever else runs the tests runs it as himself.
+/// PostgreSQL refuses to run as root; any other user runs it directly.
 pub(crate) fn postgres_user() -> Option<(u32, u32)> {
     let user = geteuid()
         .is_root()
@@ -167,7 +167,7 @@ impl Fixture {
         pid
     }
 
-    /// Every process that stands in the data directory.
+    /// Every process whose working directory is the data directory.
     pub(crate) fn pids(&self) -> Vec<i32> {
         let data = self.data();
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
@@ -203,8 +203,7 @@ pub(crate) fn comm(pid: i32) -> String {
         .to_owned()
 }
 
-/// Attempts at what a busy machine may be too late to see: when the guard has done something is known here only when this
-/// program runs.
+/// Attempts at a timing check. On a busy machine, this process may observe the guard's action late.
 const ATTEMPTS: usize = 5;
 
 /// Repeats an attempt that returns an error, which makes the test flaky. An attempt must check a guarantee with an assertion.
@@ -236,7 +235,7 @@ pub(crate) async fn until(
     }
 }
 
-/// Waits until something is so that sends no event.
+/// Polls until a condition holds.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let waited = tokio::time::timeout(WAIT_LIMIT, async {
         while !condition() {
@@ -269,7 +268,7 @@ pub(crate) fn allocated_kb(pid: i32) -> u64 {
     total
 }
 
-/// Processor time of a process in milliseconds.
+/// CPU time of a process in milliseconds.
 pub(crate) fn cpu_ms(pid: i32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).unwrap();
     stat.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1e6

@@ -138,7 +138,7 @@ async fn the_last_commit_with_a_hundred_connections_precedes_the_deadline() {
     println!("\n{fences} fences, {CLIENTS} connections, {counts} commits; ms relative to the deadline");
     println!("| | least | median | p99 | most |\n|---|---|---|---|---|");
     spread("last acknowledged commit", &mut commits);
-    spread("every process reaped, and told", &mut reaped);
+    spread("every process reaped, and notified", &mut reaped);
     assert!(
         commits.last().is_some_and(|last| *last < 0),
         "acknowledged after the deadline"

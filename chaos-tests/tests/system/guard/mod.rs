@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_postgres::Client;
 
-/// Whether this process could make itself the last to be chosen when memory runs out.
+/// Whether this process may protect itself from the OOM killer.
 fn may_protect() -> bool {
     Command::new("sh")
         .args(["-c", "echo -1000 > /proc/self/oom_score_adj"])
@@ -44,7 +44,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     let own = |file| std::fs::read_to_string(format!("/proc/self/{file}")).unwrap();
     let its = |file| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
     assert_eq!(its("oom_score_adj"), own("oom_score_adj"));
-    // The guard itself is never chosen, where this process could have chosen the same for itself.
+    // The guard is protected from the OOM killer wherever that is permitted.
     let guard_pid = guard.pid().unwrap();
     let score = std::fs::read_to_string(format!("/proc/{guard_pid}/oom_score_adj")).unwrap();
     assert_eq!(score.trim() == "-1000", may_protect(), "{score}");
@@ -270,7 +270,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
     ));
     let quit_at = (deadline.0 - 300) * 1000;
     println!(
-        "fence: last acknowledgement {} us, all reaped and told {} us after deadline - 300 ms",
+        "fence: last acknowledgement {} us, all reaped and notified {} us after deadline - 300 ms",
         last.saturating_sub(quit_at),
         notified.saturating_sub(quit_at)
     );
@@ -319,12 +319,12 @@ async fn stopped_and_fenced() -> Result<(), String> {
     let notified = clock::now();
     assert_eq!(fixture.pids(), Vec::<i32>::new());
     println!(
-        "fence of stopped processes: all reaped and told {} ms before the deadline",
+        "fence of stopped processes: all reaped and notified {} ms before the deadline",
         deadline.since(notified)
     );
     (notified < deadline)
         .then_some(())
-        .ok_or_else(|| format!("told {} ms late", notified.since(deadline)))
+        .ok_or_else(|| format!("notified {} ms late", notified.since(deadline)))
 }
 
 #[tokio::test]
@@ -451,7 +451,7 @@ async fn found_and_fenced() -> Result<(), String> {
     assert_eq!(fixture.pids(), Vec::<i32>::new());
     (notified < deadline)
         .then_some(())
-        .ok_or_else(|| format!("told {} ms late", notified.since(deadline)))
+        .ok_or_else(|| format!("notified {} ms late", notified.since(deadline)))
 }
 
 #[tokio::test]
@@ -487,7 +487,7 @@ async fn the_guard_does_not_stop_a_released_postgresql() {
     for entry in std::fs::read_dir(fixture.raft.path()).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
-    // It looks around every second.
+    // It scans once a second.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     client.query_one("select 1", &[]).await.unwrap();
 
@@ -517,7 +517,7 @@ async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
     eventually("ten turns", || guard.heartbeat() >= beats + 10).await;
     let wall = clock::now().since(since);
     let used = cpu_ms(guard_pid) - cpu;
-    println!("guard while armed: {used:.2} ms of processor time in {wall} ms");
+    println!("guard while armed: {used:.2} ms of CPU time in {wall} ms");
     assert!(used < 20.0, "{used} ms in {wall} ms");
 
     processes::freeze(guard_pid);

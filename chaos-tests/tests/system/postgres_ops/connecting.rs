@@ -1,5 +1,5 @@
-//! A standby whose receiver is only connecting when it is told to stream from nobody: it is no receiver yet that
-//! `pg_stat_wal_receiver` shows, and may be one in a moment.
+//! A standby's upstream is removed while its WAL receiver is still connecting. `pg_stat_wal_receiver` does not show it yet, but it may
+//! start to stream at any moment.
 
 use super::site::{Server, Site, until};
 use matriarch_chaos::processes;
@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-/// A standby that connects to somebody who neither answers nor hangs up, and the connection.
+/// A standby that connects to a listener that neither responds nor closes, and that connection.
 async fn connecting(site: &Site) -> (Server, TcpListener, TcpStream) {
     let primary = site.primary(0).await;
     let mut standby = site.server(1);
@@ -36,7 +36,7 @@ async fn connecting(site: &Site) -> (Server, TcpListener, TcpStream) {
     (standby, listener, held)
 }
 
-/// A look that was late on a busy machine has seen nothing.
+/// A probe that times out on a busy machine proves nothing.
 async fn receives_nothing(standby: &Server) -> bool {
     matches!(standby.session.receives_nothing().await, Ok(true))
 }
@@ -51,7 +51,7 @@ async fn is_over(mut held: TcpStream, listener: &TcpListener) {
     let end = timeout(Duration::from_secs(10), held.read_to_end(&mut sent)).await;
     assert!(
         end.is_ok(),
-        "the connection outlives the word that nothing receives"
+        "the connection is open although no receiver is reported"
     );
     // It would be tried again after 100 ms.
     let again = timeout(Duration::from_secs(1), listener.accept()).await;

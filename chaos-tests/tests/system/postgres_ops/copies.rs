@@ -68,7 +68,7 @@ fn assert_nothing_starts(dir: &Path) {
     );
 }
 
-/// Runs `work` until `program` is seen at work, then stops it there and abandons it.
+/// Runs `work` until `program` is observed running, then stops it there and abandons it.
 async fn abandon<T: Send + 'static>(
     site: &Site,
     program: &str,
@@ -106,7 +106,7 @@ async fn a_diverged_primary_is_rewound_and_follows() {
     assert_same_rows(&new, &old).await;
 }
 
-/// What the rewind removes is archived first, and what it needs and the server has no more it takes from there.
+/// WAL that the rewind removes is archived first, and missing WAL that it needs is restored from the archive.
 #[tokio::test]
 async fn a_rewind_archives_pending_wal_and_restores_missing_wal() {
     let site = Site::new();
@@ -194,7 +194,7 @@ async fn a_rewind_archives_no_damaged_segment_and_nothing_while_the_archiver_is_
 #[tokio::test]
 async fn an_interrupted_rewind_leaves_no_startable_data_directory() {
     let site = Site::new();
-    // Enough to read that pg_rewind is seen at work.
+    // Enough to read that pg_rewind is observed running.
     let much = "INSERT INTO rows SELECT generate_series(10001, 400000)";
     let (mut old, new) = diverged_by(&site, &[much]).await;
     let (postgres, from) = (old.postgres.clone(), new.endpoint());
@@ -261,7 +261,7 @@ async fn an_interrupted_base_backup_is_retried_cleanly() {
         .sql("CREATE TABLE rows AS SELECT i, repeat('x', 200) FROM generate_series(1, 50000) i")
         .await;
     let mut standby = site.server(1);
-    // Slow enough to be seen at work.
+    // Slow enough to be observed running.
     let mut slow = standby.setup.clone();
     slow.basebackup_options = vec!["--max-rate=10M".to_owned()];
     let (postgres, from) = (Postgres::new(slow).unwrap(), primary.endpoint());
@@ -293,7 +293,7 @@ async fn existing_data_is_moved_aside_and_kept_until_discarded() {
     assert_eq!(
         server.postgres.old_data().move_aside().unwrap(),
         Some(first),
-        "what waits is told again"
+        "pending WAL is reported again"
     );
     server.copy(&primary).await.unwrap();
     let second = server.postgres.old_data().move_aside().unwrap().unwrap();
@@ -307,7 +307,7 @@ fn names(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Tablespaces, the log on another disk, and a data directory that is a link to where nothing is yet.
+/// Tablespaces, WAL on another disk, and a data directory that is a dangling link.
 #[tokio::test]
 async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialized() {
     let site = Site::new();

@@ -1,4 +1,4 @@
-//! What is found, chosen and written before any server runs.
+//! Finding binaries, inspecting data directories and writing configuration files, before any server runs.
 
 use super::site::Site;
 use matriarch_base::clock::boot_ns;
@@ -9,13 +9,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// What the server makes of a parameter in its files.
+/// The value that the server reads for a parameter from its files.
 fn effective_value(dir: &Path, name: &str) -> String {
     let text = plain::run("postgres", &["-D", dir.to_str().unwrap(), "-C", name]);
     text.strip_suffix('\n').unwrap_or(&text).to_owned()
 }
 
-/// Whoever is superuser of the database can put links beside its files.
+/// A database superuser can create links in the data directory.
 #[tokio::test]
 async fn root_does_not_follow_symlinks_in_the_data_directory() {
     if !nix::unistd::geteuid().is_root() {

@@ -1,4 +1,4 @@
-//! A session is followed on one connection and taken to another, by every way of logging in.
+//! A session's state is tracked on one connection and moved to another, with every authentication method.
 
 use crate::postgres_ops::site::{Server, Site, until};
 use matriarch_proxy::session::{
@@ -68,7 +68,7 @@ impl Session {
         session
     }
 
-    /// What the server says until the session rests.
+    /// Reads the server's messages until the session is idle.
     async fn read_response(&mut self) -> String {
         let mut all = Vec::new();
         let mut buffer = [0; 1000];
@@ -100,7 +100,7 @@ impl Session {
         self.exchange(&[(b'Q', &format!("{sql}\0"))]).await
     }
 
-    /// Goes on at this server, on a connection that comes from there.
+    /// Moves the session to this server, connecting from this address.
     async fn move_to(
         &mut self,
         server: &Server,
@@ -126,7 +126,7 @@ impl Session {
         Ok(())
     }
 
-    /// What the server says that the session has there.
+    /// Queries the server for the session's state.
     async fn examine(&mut self, replay: &SessionState) -> Examined {
         let (mut examination, question) = Examination::new(replay);
         self.stream.write_all(&question).await.unwrap();
@@ -150,7 +150,7 @@ impl Session {
         Ok(state)
     }
 
-    /// Goes on with what the server tells of it.
+    /// Moves the session with the state that the server reports.
     async fn move_examined(&mut self, server: &Server) -> Result<(), Fixed> {
         let replay = self.examined().await?;
         self.move_with(replay, server, TRUST, Credentials::None)
@@ -167,7 +167,7 @@ impl Session {
     }
 }
 
-/// Until the session is there; nothing if it stands at a standby.
+/// Completes the login; returns nothing if the server is a standby.
 async fn log_in(login: &mut Login, stream: &mut TcpStream) -> Result<Option<BackendState>, LoginError> {
     let mut buffer = [0; 100];
     loop {
@@ -187,7 +187,7 @@ fn secret() -> Credentials {
     Userlist::parse(text).unwrap().of("a")
 }
 
-/// A primary that lets `scram` and `md5`, whose passwords are stored so, in by every rule.
+/// A primary that admits the roles `scram` and `md5`, named after their password hashes, by every rule.
 async fn primary(site: &Site) -> Server {
     let server = site.primary(0).await;
     let quoted = PASSWORD.replace('\'', "''");
@@ -295,7 +295,7 @@ async fn a_session_that_cannot_be_moved_reports_the_reason() {
         let error = session.move_to(&server, from, credentials).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{from}: {error}");
     }
-    // The old connection is none the worse for it.
+    // The old connection is unaffected.
     assert!(session.query("SELECT 1").await.contains("SELECT 1"));
     // The same user is not the same there.
     server.sql("ALTER ROLE scram SUPERUSER").await;
@@ -361,7 +361,7 @@ async fn a_session_prepared_on_a_standby_becomes_usable_after_promotion() {
         assert!(log_in(&mut login, &mut stream).await.unwrap().is_none());
         stands.push((login, stream));
     }
-    // Asked too early, it says what it is.
+    // Before its promotion, the server reports that it is a standby.
     let (mut login, mut stream) = stands.remove(0);
     stream.write_all(&login.arrive()).await.unwrap();
     let error = log_in(&mut login, &mut stream).await.unwrap_err();
@@ -440,7 +440,7 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         session.query(back).await;
         session.move_examined(&server).await.unwrap();
     }
-    // What the server cannot tell stays a reason.
+    // State that the server cannot report still prevents a move.
     for text in [
         "SELECT setseed(0.5)",
         "SET seed = 0.5",
@@ -466,7 +466,7 @@ async fn a_prepared_statement_whose_types_have_changed_is_not_replayed() {
             .await;
         assert!(
             !answer.contains("ts"),
-            "the client is told what it did not ask: {answer:?}"
+            "the client received an unsolicited message: {answer:?}"
         );
         server.sql("ALTER TABLE other ALTER n TYPE bigint").await;
         session.move_to(&server, TRUST, Credentials::None).await.unwrap();

@@ -17,12 +17,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often a condition is looked at.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(2);
-/// Everybody's password, with what a password file must escape.
+/// The password of all roles, with the characters that a password file must escape.
 pub(crate) const PASSWORD: &str = r"it's:a\secret";
 
-/// A directory, and addresses for the servers in it. Dropping it ends and removes everything.
+/// A directory, and addresses for the servers in it. Dropping it stops and removes everything.
 pub(crate) struct Site {
     dir: tempfile::TempDir,
     addresses: Addresses,
@@ -43,7 +43,7 @@ impl Site {
         self.dir.path()
     }
 
-    /// What the node with this index is told.
+    /// The configuration of the node with this index.
     pub(crate) fn setup(&self, index: usize) -> Setup {
         let socket = self.path().join(format!("socket{index}"));
         std::fs::create_dir_all(&socket).unwrap();
@@ -121,7 +121,7 @@ impl Drop for Site {
     }
 }
 
-/// One node's hands and the server they hold.
+/// One node's server, and the handles that operate it.
 pub(crate) struct Server {
     pub(crate) postgres: Postgres,
     pub(crate) session: Session,
@@ -264,7 +264,7 @@ impl Server {
         until(what, 30, async || child.try_wait().unwrap().is_some()).await;
     }
 
-    /// Probes until the answer is as wished.
+    /// Probes until the result satisfies the condition.
     pub(crate) async fn until(&self, what: &str, seconds: u64, ready: impl Fn(&Probe) -> bool) -> Probe {
         let end = boot_ns() + seconds * 1_000_000_000;
         loop {
@@ -274,7 +274,7 @@ impl Server {
                 _ if boot_ns() > end => {
                     let log = std::fs::read_to_string(self.log()).unwrap_or_default();
                     panic!(
-                        "{}: waited in vain until {what}: {probe:?}\n{log}",
+                        "{}: gave up waiting until {what}: {probe:?}\n{log}",
                         self.setup.name
                     )
                 }
@@ -283,7 +283,7 @@ impl Server {
         }
     }
 
-    /// A probe's answer; a machine that was busy for a second is asked again.
+    /// The result of a probe; retries if the machine was busy.
     pub(crate) async fn probed(&self) -> Probe {
         self.until("it answers", 20, |_| true).await
     }
@@ -319,7 +319,7 @@ impl Server {
 pub(crate) async fn until(what: &str, seconds: u64, mut ready: impl AsyncFnMut() -> bool) {
     let end = boot_ns() + seconds * 1_000_000_000;
     while !ready().await {
-        assert!(boot_ns() < end, "waited in vain for {what}");
+        assert!(boot_ns() < end, "gave up waiting for {what}");
         tokio::time::sleep(POLL).await;
     }
 }

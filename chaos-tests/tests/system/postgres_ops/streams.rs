@@ -276,7 +276,7 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
         let has_looked = format!("{ours} AND state = 'idle' AND query_start > '{since}'");
         let (session, next) = (session.clone(), next.clone());
         let waiting = tokio::spawn(async move { session.await_stream(&next).await });
-        until("a look in vain", 10, async || {
+        until("an unsuccessful check", 10, async || {
             waiting.is_finished() || count(&has_looked).await == 1
         })
         .await;
@@ -315,7 +315,7 @@ async fn slots_are_created_advanced_and_dropped() {
     primary.session.slots().remove(&members, &[]).await.unwrap();
     assert_eq!(primary.number(count).await, 1, "a slot in use stays");
 
-    // A standby's slot for another is taken along as far as it has replayed, and never back.
+    // A standby's slot for another member is advanced to its replay position, and never moved back.
     let other = [MemberName::from("node-3")];
     standby.session.slots().ensure_on_standby(&other).await.unwrap();
     let place = "SELECT (restart_lsn - '0/0')::bigint FROM pg_replication_slots WHERE slot_name = 'node_3'";

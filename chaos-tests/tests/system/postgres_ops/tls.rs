@@ -1,4 +1,4 @@
-//! A server that takes connections over TLS only, from whoever shows a certificate.
+//! A server that accepts only TLS connections with a client certificate.
 
 use super::site::{Server, Site, until};
 use matriarch_chaos::cluster::postgres_ids;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 const KEY_PASSWORD: &str = "opens the key";
 
-/// A certificate that signs itself, its key, and the key behind a password, all the server's owner's.
+/// A self-signed certificate, its key, and an encrypted copy of the key, all owned by the server's user.
 struct Identity {
     certificate: PathBuf,
     key: PathBuf,
@@ -59,7 +59,7 @@ impl Identity {
     }
 }
 
-/// A node that comes by TCP.
+/// A node that connects over TCP.
 fn node(site: &Site, index: usize, identity: Option<(&Identity, &str)>) -> Server {
     let mut server = site.server(index);
     server.setup.unix_socket_dir = None;
@@ -94,7 +94,7 @@ async fn configure(server: &Server, identity: &Identity, primary: Option<&Server
     server.postgres.conf().write(&conf).await.unwrap();
 }
 
-/// What comes of a probe; a machine that was busy for a second is asked again.
+/// The result of a probe; retries if the machine was busy.
 async fn probed(session: &Session) -> Result<Probe, PostgresError> {
     let mut answer = None;
     until("an answer in time", 20, async || {
@@ -138,7 +138,7 @@ async fn a_server_requiring_client_certificates_can_be_managed_and_cloned() {
         why.contains("sealed.key: could not decrypt the key: sslpassword is wrong"),
         "{why}"
     );
-    // The key opens for the programs and the stream, and its password is on no command line and in no public file.
+    // The tools and the WAL receiver can decrypt the key, and its password is on no command line and in no public file.
     let mut standby = node(&site, 1, Some((&identity, "require")));
     standby.copy(&primary).await.unwrap();
     configure(&standby, &identity, Some(&primary)).await;

@@ -1,4 +1,4 @@
-//! Where the log of a killed server ends, compared with where PostgreSQL's own recovery ends.
+//! The end of a killed server's WAL, compared with where PostgreSQL's own recovery ends.
 
 use super::site::{Server, Site, show, timed, until};
 use matriarch_chaos::processes;
@@ -26,7 +26,7 @@ async fn load(server: &Server) -> Vec<tokio::task::JoinHandle<()>> {
     tasks
 }
 
-/// Runs PostgreSQL's own recovery as a standby of nobody, and asks it where the log ends.
+/// Runs recovery as a standby without an upstream, and returns the end of the WAL.
 async fn recovered(server: &mut Server) -> Lsn {
     server.configure(None).await;
     server.postgres.data().set_standby_signal(true).unwrap();
@@ -130,7 +130,7 @@ async fn the_wal_end_of_a_killed_primary_matches_its_caught_up_standby() {
         client.abort();
         let _ = client.await;
     }
-    // A server ends what was begun, and logs what runs now and then.
+    // A server completes pending work, and periodically writes the running transactions to the WAL.
     let client = primary.client().await;
     let count = async |what: &str| client.query_one(what, &[]).await.unwrap().get::<_, i64>(0);
     until("the end of the load", 20, async || {
@@ -175,7 +175,7 @@ async fn a_torn_final_wal_record_is_not_counted() {
         primary.postgres.wal().end(probe.location).await.unwrap(),
         Some(end)
     );
-    // The last record without its last bytes is none.
+    // A truncated last record does not count.
     let torn = Lsn(end.lsn.0 - 12);
     overwrite(&primary, torn, &[0x5A; 8]);
     let shorter = primary.postgres.wal().end(probe.location).await.unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! HAProxy itself, with the file in configs/ and with the lines that people already have, in front of three nodes.
+//! HAProxy in front of three nodes, with the file in configs/ and with a typical existing configuration.
 
 use crate::stack::{FAILOVER_S, RETURN_S, connects_to, frontend_ip, through, try_connect};
 use matriarch_chaos::TestCluster;
@@ -8,7 +8,7 @@ use std::path::Path;
 /// A failover as seen through checks every three seconds of which three must fail, twice over.
 const SLOW_CHECKS_S: u64 = FAILOVER_S + 20;
 
-/// What the manuals of ten years told people to write.
+/// The configuration that guides have long recommended.
 const LEGACY_CONFIG: &str = "
 listen habit-primary
     bind *:5100

@@ -13,7 +13,7 @@ use std::sync::Mutex;
 /// Where Debian keeps the driver; its manifest names what it needs.
 const DRIVER: &str = "/usr/share/java/postgresql.jar";
 
-/// A program with the driver in it: asked for a type, it says where it arrived.
+/// A Java process that connects with a given server type, and prints which server it reached.
 struct Java(Mutex<Child>);
 
 impl Java {
@@ -39,7 +39,7 @@ impl Java {
         Self(Mutex::new(child))
     }
 
-    /// The data directory, or what the driver complained of.
+    /// The data directory, or the driver's error.
     fn ask(&self, kind: &str) -> String {
         let mut child = self.0.lock().unwrap();
         writeln!(child.stdin.as_mut().unwrap(), "{kind}").unwrap();

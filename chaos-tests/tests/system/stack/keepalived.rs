@@ -1,4 +1,4 @@
-//! keepalived with the file in configs/ beside three machines of our own: the address is where the probe says 200.
+//! keepalived on three nodes, with the file in configs/: the virtual IP is on the node whose health check returns 200.
 
 use crate::stack::{FAILOVER_S, RETURN_S, connects_to, through};
 use matriarch_chaos::Options;

@@ -6,7 +6,7 @@ use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Options, TestCluster, plain};
 use std::process::Command;
 
-/// The node at which `psql` arrives with these words at the end of its URL.
+/// The node that `psql` connects to with these parameters in its URL.
 fn connected_node(cluster: &TestCluster, words: &str) -> Option<usize> {
     let hosts: Vec<String> = cluster
         .nodes
@@ -74,7 +74,7 @@ async fn libpq_with_all_hosts_connects_according_to_target_session_attrs() {
     cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     await_primary_and_standby(&cluster, new).await;
-    // Nobody but the primary is left: a standby is preferred, not demanded.
+    // Only the primary is left: a standby is preferred, not required.
     let last = cluster.others(new).into_iter().find(|node| *node != old).unwrap();
     cluster.nodes[old].start();
     cluster.await_converged(RETURN_S).await;

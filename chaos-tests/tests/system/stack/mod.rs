@@ -1,4 +1,4 @@
-//! What people already run keeps working: the real programs and drivers in front of nodes that change places.
+//! Existing load balancers, poolers and drivers keep working across failovers and switchovers.
 
 mod haproxy;
 mod jdbc;
@@ -12,9 +12,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
-/// Ten times what a failover by an ended lease may take (ttl + 0.3 s, ttl being 6 s at most).
+/// Ten times what a failover by lease expiry may take (ttl + 0.3 s, ttl being 6 s at most).
 const FAILOVER_S: u64 = 63;
-/// Thirty times what a node that returns may take to stream again (3 s): a disk that is busy with other work lets it wait.
+/// Thirty times what a restarted node needs to stream again (3 s), to allow for a busy disk.
 const RETURN_S: u64 = 90;
 /// A client that is not connected and answered within this time tries again.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ async fn try_connect(cluster: &TestCluster, config: &Config) -> Option<(Client, 
     tokio::time::timeout(CONNECT, work).await.ok()?
 }
 
-/// The same from one who tries again: the way is there, and somebody may be busy for a moment.
+/// The same with retries, because a process may be briefly busy.
 async fn connect_with_retry(cluster: &TestCluster, config: &Config) -> (Client, usize, bool) {
     cluster
         .find("a session", FAILOVER_S, async || {

@@ -1,4 +1,4 @@
-//! HAProxy and PgBouncer are told of a change: slow checks do not matter, and a switchover is a wait without an error.
+//! HAProxy and PgBouncer are notified of role changes: slow checks do not matter, and a switchover causes a wait but no error.
 
 use crate::stack::haproxy;
 use crate::stack::pgbouncer::{Pooler, Servers};
@@ -44,7 +44,7 @@ impl Writers {
         self.seen.lock().unwrap().rows
     }
 
-    /// Waits until rows flow.
+    /// Waits until writes succeed.
     async fn await_writes(&self, cluster: &TestCluster) {
         let before = self.rows();
         cluster
@@ -106,7 +106,7 @@ fn configure(cluster: &TestCluster, node: &Node) {
     std::fs::write(node.file(), text + &section).unwrap();
 }
 
-/// A daemon that was killed while the pooler was paused lets the clients go when it is back.
+/// A daemon that was killed while the pooler was paused resumes it after its restart.
 async fn assert_pooler_is_resumed(cluster: &mut TestCluster, pooler: &Pooler, primary: usize) {
     let standby = cluster.others(primary)[0];
     let (console, connection) = pooler.console(cluster).connect(NoTls).await.unwrap();
@@ -124,7 +124,7 @@ async fn assert_pooler_is_resumed(cluster: &mut TestCluster, pooler: &Pooler, pr
     );
     cluster.nodes[standby].start();
     cluster
-        .until("the pooler goes on", RETURN_S, async || {
+        .until("the pooler is resumed", RETURN_S, async || {
             connects_to(cluster, &pooler.client(cluster), primary).await
         })
         .await;
@@ -183,7 +183,7 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
     let reported: Vec<&str> = reported.collect();
     assert!(seen.errors.is_empty(), "{:?}: {reported:#?}", seen.errors);
     cluster.await_converged(RETURN_S).await;
-    // A failover: nobody was asked to wait, and both go to the new primary.
+    // In a failover nothing is paused, and both route to the new primary.
     let writers = Writers::start(&pooler.client(&cluster));
     writers.await_writes(&cluster).await;
     cluster.nodes[second].kill_all();

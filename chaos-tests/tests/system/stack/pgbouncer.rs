@@ -20,7 +20,7 @@ pub(crate) enum Servers {
     Haproxy,
     /// To this node's built-in proxy.
     Proxy(Ipv4Addr),
-    /// To the host that stands in the file which it includes.
+    /// To the host in its included file.
     Named,
 }
 

@@ -1,4 +1,4 @@
-//! A headless Chromium that is spoken to over a pipe (`--remote-debugging-pipe`): no port, no driver, no protocol crate.
+//! A headless Chromium, controlled over a pipe (`--remote-debugging-pipe`) so that no port, driver or protocol crate is needed.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// A command of the browser is answered within this time, or the browser is broken.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a page is looked at.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(100);
 /// What distributions call the program.
 const PROGRAMS: [&str; 4] = [
@@ -24,7 +24,7 @@ const PROGRAMS: [&str; 4] = [
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-background-networking \
      --disable-component-update --disable-sync --disable-dev-shm-usage --remote-debugging-pipe";
 
-/// A browser with one page. Dropping it ends it.
+/// A browser with one page. Dropping it stops it.
 pub struct Browser {
     child: Child,
     pipe: ChildStdin,
@@ -136,7 +136,7 @@ impl Browser {
         while self.value(expression) != true {
             assert!(
                 boot_ns() - started < deadline_s * 1_000_000_000,
-                "{what} did not come within {deadline_s} s; the page says:\n{}\n{:?}",
+                "{what} did not come within {deadline_s} s; the page shows:\n{}\n{:?}",
                 self.value("document.body.innerText").as_str().unwrap_or_default(),
                 self.errors
             );
@@ -144,7 +144,7 @@ impl Browser {
         }
     }
 
-    /// The page as a person would see it, on a screen of that width, light or dark.
+    /// A screenshot at this width, in the light or dark theme.
     pub fn screenshot(&mut self, width: u32, dark: bool) -> Vec<u8> {
         let metrics = json!({"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", metrics);

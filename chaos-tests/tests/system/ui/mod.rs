@@ -1,6 +1,6 @@
-//! The web page in a real browser, before a real cluster whose primary is lost.
+//! The web UI in a real browser, on a real cluster whose primary fails.
 //!
-//! `MATRIARCH_PICTURES=DIR` keeps what the browser saw.
+//! `MATRIARCH_PICTURES=DIR` keeps the screenshots.
 
 mod browser;
 
@@ -17,7 +17,7 @@ fn keep(name: &str, picture: &[u8]) {
     }
 }
 
-/// The page of a node that stays, while the primary is lost: what a person reads is what is so.
+/// The page of a surviving node shows the true state while the primary fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let Some(program) = Browser::program() else {

@@ -15,9 +15,9 @@ use patroni::Timings;
 use std::time::Duration;
 use system::System;
 
-/// Rows that flow before a fault.
+/// Rows to commit before a fault.
 const ROWS_BEFORE: usize = 200;
-/// How long writes must flow again before a trial counts as healed.
+/// How long writes must succeed again before a trial counts as healed.
 const SETTLE: Duration = Duration::from_secs(2);
 /// Patroni's lease is 30 s; what takes three times as long has failed.
 const DEADLINE_S: u64 = 120;

@@ -18,13 +18,13 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The release whose contract we keep.
+/// The release that Matriarch is compatible with.
 const PATRONI: &str = "patroni[etcd3]==4.1.4";
 const DRIVER: &str = "psycopg[binary]";
 const ETCD_CLIENT_PORT: u16 = 12379;
 const ETCD_PEER_PORT: u16 = 12380;
 
-/// How fast everything may be, in the words of their files; seconds.
+/// Timing settings, named as in the configuration files, in seconds.
 pub(super) struct Timings {
     ttl: u32,
     loop_wait: u32,
@@ -34,7 +34,7 @@ pub(super) struct Timings {
 }
 
 impl Timings {
-    /// What is in force where nothing is written, and what their documentation writes for HAProxy.
+    /// Patroni's defaults, and the HAProxy checks from its documentation.
     pub(super) const DEFAULT: Self = Self {
         ttl: 30,
         loop_wait: 10,
@@ -128,7 +128,7 @@ impl Programs {
     }
 }
 
-/// A cluster. Dropping it ends and removes everything.
+/// A cluster. Dropping it stops and removes everything.
 pub(super) struct Patroni {
     /// Where its nodes are.
     pub(super) nodes: Vec<Ipv4Addr>,
@@ -303,7 +303,7 @@ impl Patroni {
             processes::kill_all_of(&self.node_dir(node)) > 0,
             "nothing was killed"
         );
-        // Dead already: this takes note of it.
+        // It is dead already; this reaps it.
         self.agents[node] = None;
     }
 }

@@ -14,19 +14,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio_postgres::{Config, NoTls};
 
-/// Port of the balancer's way to the primary.
+/// The balancer's port for the primary.
 const BALANCER_PORT: u16 = 5000;
 const POLL: Duration = Duration::from_millis(50);
 /// Table of the rows, as the writing client expects it.
 const ROWS: &str = "SELECT writer, seq, count(*)::int FROM judge GROUP BY 1, 2";
 
-/// Whose cluster.
+/// The product under test.
 enum Kind {
     Ours(Box<TestCluster>),
     Patroni(Patroni),
 }
 
-/// A cluster, and what stands in front of it.
+/// A cluster and its load balancer.
 pub(super) struct System {
     // Before the cluster: fields are dropped in this order.
     balancer: Option<Running>,
@@ -34,7 +34,7 @@ pub(super) struct System {
     is_quorum: bool,
 }
 
-/// Waits; the error says what for.
+/// Waits for a condition, which the error names.
 pub(super) async fn until(
     what: &str,
     deadline_s: u64,
@@ -43,7 +43,7 @@ pub(super) async fn until(
     let started = boot_ns();
     while !condition().await {
         if boot_ns() - started > deadline_s * 1_000_000_000 {
-            return Err(format!("waited {deadline_s} s in vain for {what}").into());
+            return Err(format!("waited {deadline_s} s without success for {what}").into());
         }
         tokio::time::sleep(POLL).await;
     }
@@ -111,7 +111,7 @@ impl System {
         })
     }
 
-    /// Waits for a whole cluster in which a standby leads Raft; returns the primary and that standby.
+    /// Waits for a converged cluster in which a standby leads Raft; returns the primary and that standby.
     pub(super) async fn await_roles(&self) -> Result<(usize, usize), Error> {
         let primary = self.await_converged(super::DEADLINE_S).await?;
         Ok(match &self.kind {
@@ -146,7 +146,7 @@ impl System {
         config
     }
 
-    /// A client on the way that people take.
+    /// A client that connects as an application would.
     pub(super) fn client(&self) -> Writer {
         match &self.kind {
             Kind::Ours(cluster) if self.balancer.is_none() => Writer::start(cluster),
@@ -157,7 +157,7 @@ impl System {
         }
     }
 
-    /// The one node that says it is primary.
+    /// The one node that reports being primary.
     pub(super) async fn primary(&self) -> Option<usize> {
         let mut found = None;
         for (i, ip) in self.nodes().into_iter().enumerate() {
@@ -171,7 +171,7 @@ impl System {
         found
     }
 
-    /// Waits until there is a primary and two others stream, and the client's way leads there.
+    /// Waits until there is a primary, two standbys stream, and clients are routed to the primary.
     pub(super) async fn await_converged(&self, deadline_s: u64) -> Result<usize, Error> {
         until("one primary and two that stream", deadline_s, async || {
             self.is_converged().await
@@ -233,7 +233,7 @@ impl System {
         Ok(rows.iter().map(counted).collect())
     }
 
-    /// A switchover to whoever comes first; the answer is awaited.
+    /// Requests a switchover to any standby, and waits for the response.
     pub(super) async fn switch_over(&self, from: usize) -> Result<(), Error> {
         let to = (0..3).find(|node| *node != from).unwrap_or_default();
         let body = format!(

@@ -1,4 +1,4 @@
-//! What many connections cost at a server that does nothing: while they rest, and when they have gone.
+//! The cost of many connections to a stub server: while they are idle, and after they are closed.
 
 use super::targets::{self, Target};
 use matriarch_base::clock::boot_ns;
@@ -13,14 +13,14 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 const PORT: u16 = 5_000;
-/// Clients that rest, and strangers, where descriptors allow.
+/// The number of idle clients, and of invalid ones, if the file descriptor limit allows.
 const CLIENTS: usize = 10_000;
-/// Counters are told every half a second.
+/// The proxy reports its counters twice a second.
 const STATUS_DELAY: Duration = Duration::from_millis(1_200);
-/// How long what has gone may take to be put away.
+/// Time limit for releasing closed connections.
 const CLEANUP_S: u64 = 10;
 
-/// Everything of this page, as Markdown.
+/// Runs all measurements of this module, and returns Markdown.
 pub(super) async fn measure(visits: usize) -> Result<String, Error> {
     let dir = targets::directory()?;
     let addresses = Addresses::take(1);
@@ -41,7 +41,7 @@ pub(super) async fn measure(visits: usize) -> Result<String, Error> {
     text.push_str(
         &garbage(&proxy, at, connections::max_clients(CLIENTS))
             .await
-            .map_err(|error| format!("strangers: {error}"))?,
+            .map_err(|error| format!("invalid connections: {error}"))?,
     );
     Ok(text)
 }
@@ -50,7 +50,7 @@ fn resident_mib(pid: i32) -> f64 {
     processes::usage(pid).resident_kib as f64 / 1024.0
 }
 
-/// Resident memory of each program with so many clients that have logged in and rest.
+/// Resident memory of each proxy with `count` idle sessions.
 async fn idle(targets: &[Target], count: usize) -> Result<String, Error> {
     let mut text = format!(
         "Resident memory with {count} clients that rest (a server that does nothing)\n\n\
@@ -68,13 +68,13 @@ async fn idle(targets: &[Target], count: usize) -> Result<String, Error> {
             "| {} | {before:.1} | {after:.1} | {each:.2} |\n",
             target.name
         ));
-        eprintln!("{count} clients that rest: {}", target.name);
+        eprintln!("{count} idle clients: {}", target.name);
     }
     text.push('\n');
     Ok(text)
 }
 
-/// One session after another, each with one query: what is left of them.
+/// Measures what short sessions with one query each leak.
 async fn churn(proxy: &StandaloneProxy, at: Ipv4Addr, visits: usize) -> io::Result<String> {
     let mut text = "Sessions that come, ask one thing and go\n\n| so far | descriptors | resident, MiB |\n|---|---|---|\n".to_owned();
     let started = boot_ns();
@@ -93,7 +93,7 @@ async fn churn(proxy: &StandaloneProxy, at: Ipv4Addr, visits: usize) -> io::Resu
     Ok(text)
 }
 
-/// Half hand-shakes that stay, and garbage, while a client works.
+/// Measures the effect of stalled handshakes and garbage on an active client.
 async fn garbage(proxy: &StandaloneProxy, at: Ipv4Addr, count: usize) -> io::Result<String> {
     let mut client = stub_server::log_in(at, PORT).await?;
     tokio::time::sleep(STATUS_DELAY).await;

@@ -1,4 +1,4 @@
-//! One load: pgbench with its arguments, and what it and the processes say afterwards.
+//! One pgbench workload and its results.
 
 use super::targets::{DATABASE, Target};
 use matriarch_chaos::chaos::Error;
@@ -40,7 +40,7 @@ pub(super) struct Load {
     pub(super) clients: usize,
 }
 
-/// What came of it.
+/// The results of one run.
 pub(super) struct Outcome {
     pub(super) tps: f64,
     pub(super) cpu_ms_per_10k: f64,

@@ -1,8 +1,7 @@
-//! `make bench-proxy`: what stands between a client and its server costs, side by side: ours, HAProxy, PgBouncer.
+//! `make bench-proxy`: the overhead of the built-in proxy, HAProxy and PgBouncer.
 //!
-//! One plain PostgreSQL, one of each program in front of it, and pgbench through one after the other in an order that
-//! rotates, so that whatever else the machine does falls on all of them. A ratio is taken to the direct connection of the
-//! same round. The built-in proxy is told by the measurement what a daemon would tell it.
+//! All proxies are in front of one plain PostgreSQL. pgbench uses them in rotating order, so that noise affects all equally. Ratios are
+//! relative to the direct connection of the same round. The benchmark configures the built-in proxy in place of a daemon.
 
 mod connections;
 mod load;
@@ -23,13 +22,13 @@ const SECONDS: usize = 1;
 pub(crate) struct Extent {
     /// Fewer rows and rounds: three minutes.
     pub(crate) quick: bool,
-    /// Sessions that come and go.
+    /// The number of short sessions.
     pub(crate) visits: usize,
     /// Only the loads whose name contains this.
     pub(crate) only: String,
     /// Clients and servers encrypt.
     pub(crate) tls: bool,
-    /// Only Matriarch and HAProxy, so many rounds: what differs by less than a machine's noise shows in pairs.
+    /// Only Matriarch and HAProxy, this many rounds: what differs by less than a machine's noise shows in pairs.
     pub(crate) duel: Option<usize>,
 }
 
@@ -113,7 +112,7 @@ fn middle_half(mut values: Vec<f64>) -> String {
     spread(&values[quarter..values.len() - quarter])
 }
 
-/// What pgbench says.
+/// Runs the pgbench workloads.
 fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let targets: Vec<&Target> = site.targets.iter().collect();

@@ -29,7 +29,7 @@ pub(super) struct Target {
     pub(super) name: &'static str,
     pub(super) at: Ipv4Addr,
     pub(super) port: u16,
-    /// The process in between.
+    /// The proxy's process.
     pub(super) pid: Option<i32>,
     // What is dropped with it.
     _proxy: Option<StandaloneProxy>,
@@ -156,7 +156,7 @@ pub(super) fn directory() -> Result<tempfile::TempDir, Error> {
 /// A certificate and its key.
 type Certificate = (PathBuf, PathBuf);
 
-/// Everything that may stand between a client and this server, with this certificate for clients that encrypt.
+/// Starts every proxy in front of this server, with this certificate for TLS clients.
 pub(super) fn start_proxies(
     dir: &Path,
     at: Ipv4Addr,
