@@ -61,7 +61,8 @@ impl TestCluster {
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755))
             .expect("mode of the directory");
         chown_to_postgres(dir.path());
-        let (mut nodes, mut disks) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut disks = Vec::new();
         for (i, ip) in ips.iter().enumerate() {
             let name = format!("node{}", i + 1);
             let node_dir = dir.path().join(&name);
@@ -127,10 +128,8 @@ impl TestCluster {
     /// Bootstraps two of three nodes, as an operator does who confirms that the third has no data.
     pub async fn bootstrap_without(&self, absent: usize) {
         let (ip, port) = self.nodes[absent].peer_addr();
-        let (node, hint) = (
-            &self.nodes[self.others(absent)[0]],
-            format!("bootstrap --without {ip}:{port}`"),
-        );
+        let node = &self.nodes[self.others(absent)[0]];
+        let hint = format!("bootstrap --without {ip}:{port}`");
         let is_ready = async || node.try_command("list").await.1.contains(&hint);
         self.until("the bootstrap waits for one node only", STARTUP_S, is_ready)
             .await;
@@ -306,7 +305,8 @@ impl TestCluster {
 
     /// Waits until `to` streams and may be promoted, and has `from` switch over to it. The first request must succeed.
     pub async fn switch_over(&self, from: usize, to: usize) {
-        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let from = &self.nodes[from];
+        let to = &self.nodes[to];
         let is_ready = async || {
             let state = from.rest.get_json("/explain").await.unwrap_or_default();
             let mut members = state["members"].as_array().into_iter().flatten();
@@ -358,9 +358,10 @@ impl TestCluster {
         if sync["settled"] == false || (has_standby && sync["quorums"][0]["count"] == 0) {
             return None;
         }
-        let largest_odd = match self.options.only_witness_votes {
-            true => 1,
-            false => ((self.nodes.len() - 1) | 1).min(5),
+        let largest_odd = if self.options.only_witness_votes {
+            1
+        } else {
+            ((self.nodes.len() - 1) | 1).min(5)
         };
         let voters = self.nodes[primary].rest.voters().await?;
         (voters.len() >= largest_odd).then_some(primary)
@@ -416,7 +417,8 @@ impl TestCluster {
     /// Waits until the cluster has converged and the primary is not the Raft leader. Returns the primary and the leader.
     pub async fn await_separate_raft_leader(&self, deadline_s: u64) -> (usize, usize) {
         self.find("a Raft leader other than the primary", deadline_s, async || {
-            let (primary, leader) = (self.converged_primary().await?, self.raft_leader().await?);
+            let primary = self.converged_primary().await?;
+            let leader = self.raft_leader().await?;
             let standbys_needed = self.nodes[primary].rest.explain("/sync/quorums/0/count").await;
             (leader != primary && standbys_needed.as_deref() != Some("0")).then_some((primary, leader))
         })
@@ -441,7 +443,8 @@ impl TestCluster {
                 let answer = node.rest.get(path).await;
                 answer.map_or("no answer".to_owned(), |(code, body)| format!("{code} {body}"))
             };
-            let (cluster, explain) = (document("/cluster").await, document("/explain").await);
+            let cluster = document("/cluster").await;
+            let explain = document("/explain").await;
             let titles: Vec<String> = processes::of(&node.dir)
                 .iter()
                 .map(|p| format!("    {} {}", p.pid, p.title()))

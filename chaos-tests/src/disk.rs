@@ -58,7 +58,8 @@ impl Disk {
         for size in [16 << 20, 1 << 20, 64 << 10, 4 << 10_u64] {
             loop {
                 let length = std::fs::metadata(&ballast).map_or(0, |file| file.len());
-                let (from, size) = (length.to_string(), size.to_string());
+                let from = length.to_string();
+                let size = size.to_string();
                 let taken = Command::new("fallocate")
                     .args(["-o", &from, "-l", &size, &ballast])
                     .output();

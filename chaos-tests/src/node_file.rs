@@ -180,12 +180,10 @@ impl NodeFileInputs<'_> {
             network => format!("  allowlist: ['{network}']\n"),
         };
         let votes = self.is_witness || !self.options.only_witness_votes;
-        let voter = match votes {
-            true => format!(
-                "  self_addr: {ip}:{PEER_PORT}
-"
-            ),
-            false => String::new(),
+        let voter = if votes {
+            format!("  self_addr: {ip}:{PEER_PORT}\n")
+        } else {
+            String::new()
         };
         format!(
             "scope: {scope}\n\
@@ -234,7 +232,8 @@ impl NodeFileInputs<'_> {
         let Self {
             ip, dir, data_dir, ..
         } = self;
-        let (dir, data_dir) = (dir.display(), data_dir.display());
+        let dir = dir.display();
+        let data_dir = data_dir.display();
         let listen = if self.options.listen_on_all {
             "0.0.0.0".to_owned()
         } else {

@@ -24,7 +24,8 @@ pub fn program() -> Option<PathBuf> {
 impl S3Server {
     /// Starts it with a bucket. It listens on 127.0.0.1 in any case, on four consecutive ports and on those plus 10000.
     pub async fn start(program: &std::path::Path, cluster: &TestCluster) -> Self {
-        let (dir, ip) = (cluster.dir().join("s3"), std::net::Ipv4Addr::LOCALHOST);
+        let dir = cluster.dir().join("s3");
+        let ip = std::net::Ipv4Addr::LOCALHOST;
         let is_free = |first: &u16| {
             (0..4).all(|n| {
                 [0, 10_000]

@@ -137,7 +137,8 @@ impl StandaloneProxy {
         next: Option<(Ipv4Addr, u16)>,
     ) {
         let endpoint = |(host, port): (Ipv4Addr, u16)| json!({"host": host.to_string(), "port": port});
-        let (primary, next) = (primary.map(endpoint), next.map(endpoint));
+        let primary = primary.map(endpoint);
+        let next = next.map(endpoint);
         let until = matriarch_base::clock::boot_ns() / 1_000_000 + LEASE_MS;
         self.request(&json!({"lease": {"epoch": epoch, "until": until}}));
         let all: Vec<_> = primary.iter().collect();

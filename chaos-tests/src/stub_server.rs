@@ -97,7 +97,8 @@ pub async fn log_in(at: Ipv4Addr, port: u16) -> std::io::Result<TcpStream> {
     let mut packet = u32::try_from(body.len() + 4).unwrap().to_be_bytes().to_vec();
     packet.extend(body);
     stream.write_all(&packet).await?;
-    let (mut received, mut bytes) = (Vec::new(), [0; 1024]);
+    let mut received = Vec::new();
+    let mut bytes = [0; 1024];
     while !received.ends_with(READY) {
         match stream.read(&mut bytes).await? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),

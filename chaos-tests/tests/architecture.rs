@@ -61,7 +61,9 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
 
 /// Each line of code outside tests, without its comment: the file relative to the repository, the line number and the text.
 fn code_lines(folder: &str) -> Vec<(String, usize, String)> {
-    let (root, mut files, mut lines) = (root(), Vec::new(), Vec::new());
+    let root = root();
+    let mut files = Vec::new();
+    let mut lines = Vec::new();
     sources(&root.join(folder), &mut files);
     assert!(!files.is_empty(), "{folder} does not exist");
     for path in files {
@@ -157,7 +159,8 @@ fn errors_are_types() {
 
 /// The second argument in the text that follows `Result<`.
 fn error_type(arguments: &str) -> &str {
-    let (mut depth, mut comma) = (0, None);
+    let mut depth = 0;
+    let mut comma = None;
     for (at, c) in arguments.char_indices() {
         match c {
             '<' | '(' | '[' => depth += 1,

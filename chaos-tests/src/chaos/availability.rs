@@ -33,13 +33,12 @@ pub(super) async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Re
     let server = client.await_commit(0).await?;
     let mut injected = fault.inject(testbed, pick).await?;
     tokio::time::sleep(OBSERVED).await;
-    let violation = match injected.nodes.contains(&primary) {
-        true => client.check(None, Some(testbed.slack * PRIMARY_BOUND_S)).await,
-        false => {
-            client
-                .check(Some(&server), Some(testbed.slack * STANDBY_BOUND_S))
-                .await
-        }
+    let violation = if injected.nodes.contains(&primary) {
+        client.check(None, Some(testbed.slack * PRIMARY_BOUND_S)).await
+    } else {
+        client
+            .check(Some(&server), Some(testbed.slack * STANDBY_BOUND_S))
+            .await
     };
     testbed
         .violations

@@ -69,7 +69,8 @@ impl DelayedLink {
             setsockopt(end, sockopt::RcvBufForce, &(16 << 20))
                 .map_err(|why| format!("the cable's buffer: {why}"))?;
         }
-        let (counts, over) = (Arc::<Counts>::default(), Arc::<AtomicBool>::default());
+        let counts = Arc::<Counts>::default();
+        let over = Arc::<AtomicBool>::default();
         let carrier = Forwarder {
             ends,
             rng: Rng::new(if let Delay::Random(seed) = delay { seed } else { 0 }),

@@ -37,10 +37,8 @@ impl Disk {
     }
 
     fn mount(&self) -> Result<(), Error> {
-        let (image, mounted) = (
-            self.image.display().to_string(),
-            self.mounted.display().to_string(),
-        );
+        let image = self.image.display().to_string();
+        let mounted = self.mounted.display().to_string();
         run("mount", &["-o", "loop", &image, &mounted])
     }
 

@@ -66,7 +66,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
                 slow_archive(testbed, primary, standby, pick / 2).await
             };
             archive(testbed).set(Condition::Normal)?;
-            let (injected, delayed) = (injected?, archive(testbed).delayed() - before);
+            let injected = injected?;
+            let delayed = archive(testbed).delayed() - before;
             let evidence = format!(
                 "{delayed} pgBackRest commands were delayed; {}",
                 injected.evidence
@@ -175,7 +176,8 @@ async fn damaged_wal(testbed: &Testbed, primary: usize, standby: usize) -> Resul
 }
 
 async fn damage_record(testbed: &Testbed, primary: usize, standby: usize) -> Result<String, Error> {
-    let (source, target) = (&testbed.cluster.nodes[primary], &testbed.cluster.nodes[standby]);
+    let source = &testbed.cluster.nodes[primary];
+    let target = &testbed.cluster.nodes[standby];
     // The record is longer than what the paused server has read ahead.
     let emit = "SELECT pg_logical_emit_message(true, 'chaos', repeat('x', 65536))";
     let end: Lsn = source

@@ -42,7 +42,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         testbed.held[node] = true;
     }
     let end = boot_ns() + EVIDENCE_NS;
-    let (mut agreed, mut turn) = (boot_ns(), pick % 100);
+    let mut agreed = boot_ns();
+    let mut turn = pick % 100;
     let message = loop {
         let log = testbed.cluster.nodes[node].log_since(mark);
         let line = log.lines().find(|line| line.contains(pattern)).map(str::to_owned);

@@ -87,14 +87,17 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         StopPostmaster, StopProxy, Storm, UseAllConnections,
     };
     use Target::{All, Any, Primary, RaftLeader, Standby};
-    let blocked = |loss| match is_synchronous {
-        true => Case(BlockPostgres(loss), Primary, 0, &[(Replacement, 30)]),
-        false => Case(
-            BlockPostgres(loss),
-            Primary,
-            15,
-            &[(Condition(Code::ReplicationLinkDown), 30)],
-        ),
+    let blocked = |loss| {
+        if is_synchronous {
+            Case(BlockPostgres(loss), Primary, 0, &[(Replacement, 30)])
+        } else {
+            Case(
+                BlockPostgres(loss),
+                Primary,
+                15,
+                &[(Condition(Code::ReplicationLinkDown), 30)],
+            )
+        }
     };
     Some(match fault {
         Fault::HungDisk => Case(FreezeDisk, Primary, 0, &[(Replacement, 15)]),
@@ -165,8 +168,10 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     let server = client.await_commit(0).await?;
     let mut injected = InjectedFault::new(fault, nodes.clone(), String::new(), Vec::new());
     let active = ActiveImpairment::new(testbed, impairment, &nodes).await?;
-    let (since, mut awaited, mut notes, mut violations) =
-        (boot_ns(), effects.to_vec(), Vec::new(), BTreeSet::new());
+    let since = boot_ns();
+    let mut awaited = effects.to_vec();
+    let mut notes = Vec::new();
+    let mut violations = BTreeSet::new();
     let keeps_quorum = target == Target::Primary
         && matches!(
             impairment,
@@ -379,7 +384,8 @@ impl<'a> ActiveImpairment<'a> {
     }
 
     async fn shows(&self, effect: Effect, observer: usize) -> bool {
-        let (cluster, index) = (&self.testbed.cluster, self.nodes[0]);
+        let cluster = &self.testbed.cluster;
+        let index = self.nodes[0];
         let node = &cluster.nodes[index];
         let conditions = async || cluster.nodes[observer].rest.conditions().await;
         match effect {

@@ -80,7 +80,8 @@ pub fn isolate(testbed: &mut Testbed, nodes: &[usize]) -> Result<UndoStep, Error
 
 /// The seconds from this call until a node that is not one of `lost` acknowledges a commit; `None` if none does within a minute.
 pub fn next_commit(testbed: &Testbed, lost: &[usize]) -> impl Future<Output = Option<f64>> + use<> {
-    let (began, mut writers) = (boot_ns(), JoinSet::new());
+    let began = boot_ns();
+    let mut writers = JoinSet::new();
     for (_, node) in testbed
         .cluster
         .data_nodes()

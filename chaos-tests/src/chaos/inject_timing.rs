@@ -228,7 +228,8 @@ async fn switchover(testbed: &Testbed, pick: u64) -> Result<InjectedFault, Error
             .await
             .unwrap_or_else(|why| why.to_string()),
     );
-    let (nodes, evidence) = (vec![from, to], messages.join("; "));
+    let nodes = vec![from, to];
+    let evidence = messages.join("; ");
     Ok(InjectedFault::new(Fault::Switchover, nodes, evidence, Vec::new()))
 }
 
@@ -250,7 +251,8 @@ async fn kill_in_switchover(testbed: &mut Testbed, pick: u64) -> Result<Injected
         }
     }
     let injected = kill_nodes(Fault::KillInSwitchover, testbed, &[to])?;
-    let (from, to) = (&testbed.cluster.nodes[from].name, &testbed.cluster.nodes[to].name);
+    let from = &testbed.cluster.nodes[from].name;
+    let to = &testbed.cluster.nodes[to].name;
     let evidence = format!("{from} was stopping for {to}, which was killed");
     Ok(InjectedFault { evidence, ..injected })
 }

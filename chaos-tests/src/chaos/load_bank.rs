@@ -110,6 +110,7 @@ async fn fill(session: &Session, rng: &mut Rng, id: i64, call: &mut Call) -> Res
         .await?;
     let stamp = session.prepare(&format!("SELECT {STAMP}")).await?;
     let rows = session.rows(&stamp, &[]).await?;
-    (call.timeline, call.lsn) = (rows[0].get(0), rows[0].get(1));
+    call.timeline = rows[0].get(0);
+    call.lsn = rows[0].get(1);
     Ok(())
 }

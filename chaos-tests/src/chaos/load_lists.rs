@@ -117,6 +117,7 @@ async fn fill(
         }
     }
     let stamp = session.rows(&statements.stamp, &[]).await?;
-    (call.timeline, call.lsn) = (stamp[0].get(0), stamp[0].get(1));
+    call.timeline = stamp[0].get(0);
+    call.lsn = stamp[0].get(1);
     Ok(())
 }

@@ -51,7 +51,8 @@ async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng
             Ok(rows) => {
                 if let Some(row) = rows.first() {
                     observed = Some((row.get(0), row.get(1)));
-                    (call.timeline, call.lsn) = (row.get(2), row.get(3));
+                    call.timeline = row.get(2);
+                    call.lsn = row.get(3);
                 }
                 OperationOutcome::Ok
             }

@@ -173,7 +173,8 @@ fn vanished(
         .standby_reads
         .iter()
         .flat_map(|read| read.lists.iter().map(move |(key, seen)| (&read.call, *key, seen)));
-    let (mut wrong, mut gone) = (Vec::new(), HashSet::new());
+    let mut wrong = Vec::new();
+    let mut gone = HashSet::new();
     for (call, key, seen) in on_primary.chain(on_standbys) {
         let last = final_state.lists.get(&key).unwrap_or(&empty);
         let same = seen.iter().zip(last).take_while(|(a, b)| a == b).count();

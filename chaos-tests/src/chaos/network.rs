@@ -173,7 +173,8 @@ impl Network {
 
     /// Gives a node a second interface at the switch, on which it receives only what is sent to the virtual IP.
     pub fn add_client_link(&self, i: usize) -> Result<(), Error> {
-        let (home, device) = (&self.nodes[i], format!("c{i}"));
+        let home = &self.nodes[i];
+        let device = format!("c{i}");
         self.link(
             &device,
             &[
@@ -203,14 +204,12 @@ impl Network {
 
     /// Lets that switch port forward packets, or not; the carrier stays.
     pub fn set_client_traffic(&self, i: usize, is_forwarded: bool) -> Result<(), Error> {
-        let (device, bridge) = (
-            format!("c{i}"),
-            if is_forwarded {
-                &["master", "br0"][..]
-            } else {
-                &["nomaster"]
-            },
-        );
+        let device = format!("c{i}");
+        let bridge = if is_forwarded {
+            &["master", "br0"][..]
+        } else {
+            &["nomaster"]
+        };
         self.switch
             .run("ip", &[&["link", "set", &device], bridge].concat())
             .map(drop)
@@ -262,7 +261,8 @@ impl Network {
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
         );
         for direction in directions {
-            let (from, to) = (direction.from.devices(), direction.to.devices());
+            let from = direction.from.devices();
+            let to = direction.to.devices();
             let only = direction
                 .source_port
                 .map_or_else(String::new, |port| format!("ether type ip tcp sport {port} "));

@@ -17,7 +17,8 @@ pub struct Preload {
 impl Preload {
     /// Builds the library in this directory.
     pub fn build(dir: &Path) -> Result<PathBuf, Error> {
-        let (source, library) = (dir.join("preload.c"), dir.join("preload.so"));
+        let source = dir.join("preload.c");
+        let library = dir.join("preload.so");
         fs::write(&source, SOURCE)?;
         let [input, output] = [&source, &library].map(|path| path.display().to_string());
         disk::run("cc", &["-shared", "-fPIC", "-O1", "-o", &output, &input, "-ldl"])?;

@@ -95,7 +95,8 @@ fn time_line(run: &Run) -> String {
             .iter()
             .filter(|healed| healed.injected.fault.name() == kind)
         {
-            let (from, to) = (scale.x(healed.injected.since), scale.x(healed.over));
+            let from = scale.x(healed.injected.since);
+            let to = scale.x(healed.over);
             let title = format!("{kind}: {}", escape(&healed.injected.evidence));
             bar(&mut body, (from, to), y, "#d9822b", &title);
         }
@@ -147,7 +148,8 @@ fn commits(run: &Run, scale: &Scale, top: f64, body: &mut String) -> f64 {
     for (second, count) in each.iter().enumerate() {
         let at = run.started + u64::try_from(second).unwrap() * 1_000_000_000;
         let height = f64::from(*count) / most * HEIGHT;
-        let (from, to) = (scale.x(at), scale.x(at + 1_000_000_000));
+        let from = scale.x(at);
+        let to = scale.x(at + 1_000_000_000);
         let _ = write!(
             body,
             "<rect x={from:.1} y={:.1} width={:.1} height={height:.1} fill='#4a78c2'><title>{count}</title></rect>",

@@ -210,18 +210,17 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let flows = load.await_commits(MIN_WRITES, 20).await;
     let mut history = load.stop().await;
     let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
-    let (started, ended) = (injector.started, boot_ns());
+    let started = injector.started;
+    let ended = boot_ns();
     let samples = watch.stop();
     let resources = match soak {
         Some(soak) => soak.stop().await,
         None => Vec::new(),
     };
-    let (faults, missed, undo_messages, disturbances) = (
-        injector.healed,
-        injector.missed,
-        injector.undo_messages,
-        injector.disturbances,
-    );
+    let faults = injector.healed;
+    let missed = injector.missed;
+    let undo_messages = injector.undo_messages;
+    let disturbances = injector.disturbances;
     let stopped = match workload {
         Some(workload) => Some(workload.stop(disturbances).await),
         None => None,
@@ -470,9 +469,10 @@ impl Injector<'_> {
         let name = entry.fault.name();
         let held = self.testbed.held.clone();
         let begin = boot_ns();
-        let outcome = match self.is_checked(entry) {
-            true => Box::pin(availability::inject(entry.fault, self.testbed, entry.pick)).await,
-            false => entry.fault.inject(self.testbed, entry.pick).await,
+        let outcome = if self.is_checked(entry) {
+            Box::pin(availability::inject(entry.fault, self.testbed, entry.pick)).await
+        } else {
+            entry.fault.inject(self.testbed, entry.pick).await
         };
         self.disturbances.push(Disturbance {
             begin,

@@ -240,8 +240,11 @@ impl Graph {
     /// Strongly connected components (Tarjan's algorithm, without recursion: histories are long).
     fn components(&self) -> Vec<Vec<usize>> {
         let count = self.after.len();
-        let (mut index, mut low) = (vec![usize::MAX; count], vec![0; count]);
-        let (mut on_stack, mut stack, mut components) = (vec![false; count], Vec::new(), Vec::new());
+        let mut index = vec![usize::MAX; count];
+        let mut low = vec![0; count];
+        let mut on_stack = vec![false; count];
+        let mut stack = Vec::new();
+        let mut components = Vec::new();
         let mut next = 0;
         for root in 0..count {
             if index[root] != usize::MAX {
@@ -250,7 +253,8 @@ impl Graph {
             let mut work = vec![(root, 0)];
             while let Some((node, edge)) = work.pop() {
                 if edge == 0 {
-                    (index[node], low[node]) = (next, next);
+                    index[node] = next;
+                    low[node] = next;
                     next += 1;
                     stack.push(node);
                     on_stack[node] = true;

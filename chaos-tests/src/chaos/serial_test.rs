@@ -198,9 +198,12 @@ fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
         }
     }
     if rng.one_in(4) {
-        let (a, b) = (txns[0].call.clone(), txns[1].call.clone());
-        (txns[0].call.begin, txns[0].call.end) = (b.begin, b.end);
-        (txns[1].call.begin, txns[1].call.end) = (a.begin, a.end);
+        let a = txns[0].call.clone();
+        let b = txns[1].call.clone();
+        txns[0].call.begin = b.begin;
+        txns[0].call.end = b.end;
+        txns[1].call.begin = a.begin;
+        txns[1].call.end = a.end;
     }
     (txns, lists)
 }
@@ -208,7 +211,8 @@ fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
 #[test]
 fn the_checker_agrees_with_a_brute_force_search_of_all_orders() {
     let mut rng = Rng::new(7);
-    let (mut right, mut bad) = (0, 0);
+    let mut right = 0;
+    let mut bad = 0;
     for round in 0..20_000 {
         let (txns, lists) = random(&mut rng);
         let all: Vec<&ListTxn> = txns.iter().collect();

@@ -134,7 +134,9 @@ impl Soak {
     pub fn start(cluster: &TestCluster) -> Self {
         let (mut tasks, (sender, samples)) = (JoinSet::new(), mpsc::unbounded_channel());
         for (index, node) in cluster.nodes.iter().enumerate() {
-            let (sender, dir, rest) = (sender.clone(), node.dir.clone(), node.rest.clone());
+            let sender = sender.clone();
+            let dir = node.dir.clone();
+            let rest = node.rest.clone();
             tasks.spawn(async move {
                 loop {
                     let dir = dir.clone();
@@ -208,11 +210,9 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         .production
         .as_ref()
         .ok_or("a restore needs the production profile")?;
-    let (members, terminals, mut rng) = (
-        production.members.clone(),
-        production.terminals.clone(),
-        Rng::new(seed),
-    );
+    let members = production.members.clone();
+    let terminals = production.terminals.clone();
+    let mut rng = Rng::new(seed);
     let primary = &members[production.primary().await?];
     let at_target = digest(primary).await?;
     terminals[0]
@@ -236,10 +236,8 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         ("restore cutover --force", at_target),
         ("restore rollback --force", before_cutover),
     ] {
-        let (victim, delay) = (
-            usize::try_from(rng.below(3)).unwrap(),
-            Duration::from_millis(rng.between(0, 2_000)),
-        );
+        let victim = usize::try_from(rng.below(3)).unwrap();
+        let delay = Duration::from_millis(rng.between(0, 2_000));
         let kill = async {
             tokio::time::sleep(delay).await;
             testbed.cluster.nodes[victim].kill_all();
@@ -281,7 +279,10 @@ async fn digest(server: &Server) -> Result<Vec<String>, Error> {
 /// An SVG chart of the write pauses and the resources. `acknowledged` has the times of all commits, in order.
 pub fn chart(samples: &[Sample], acknowledged: &[u64], (started, ended): (u64, u64)) -> String {
     const COLORS: [&str; 3] = ["#0072b2", "#d55e00", "#009e73"];
-    let (left, width, height, step) = (50.0, 830.0, 90.0, 130.0);
+    let left = 50.0;
+    let width = 830.0;
+    let height = 90.0;
+    let step = 130.0;
     let minutes = seconds(ended - started) / 60.0;
     let x = |at: u64| left + seconds(at.saturating_sub(started)) / 60.0 / minutes * width;
     let pauses = acknowledged
@@ -320,7 +321,8 @@ pub fn chart(samples: &[Sample], acknowledged: &[u64], (started, ended): (u64, u
             .flat_map(|(_, points)| points)
             .map(|(_, value)| value.ceil())
             .fold(1.0, f64::max);
-        let (bottom, label) = (top + height, left - 6.0);
+        let bottom = top + height;
+        let label = left - 6.0;
         let _ = writeln!(
             svg,
             "<text x='{left}' y='{}' font-weight='bold'>{name}</text><g text-anchor='end'><text x='{label}' y='{}'>{peak}</text>\

@@ -180,7 +180,8 @@ impl Testbed {
         disk::run("mount", &["--make-rprivate", "/"])?;
         // Killed PostgreSQL processes leave shared memory behind.
         disk::run("mount", &["-t", "tmpfs", "tmpfs", "/dev/shm"])?;
-        let (sites, count) = (options.sites, options.sites.len().max(NODES));
+        let sites = options.sites;
+        let count = options.sites.len().max(NODES);
         let network = Network::new(if has_standby_site { 2 * NODES } else { count })?;
         let cable = |node: usize| {
             let distant = (0..count)
@@ -212,7 +213,9 @@ impl Testbed {
             missing.insert(Tool::StandbySite, "there is no second site".into());
         }
         let missing = RefCell::new(missing);
-        let (mut disks, mut freezers, mut preload) = (Vec::new(), Vec::new(), Vec::new());
+        let mut disks = Vec::new();
+        let mut freezers = Vec::new();
+        let mut preload = Vec::new();
         let ips: Vec<_> = (0..count).map(network::ip).collect();
         let options = Options {
             network: NETWORK,

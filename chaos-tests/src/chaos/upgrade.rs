@@ -83,7 +83,8 @@ impl Upgrader {
         let (from, (sender, requests)) = (plain::major(), mpsc::unbounded_channel());
         let _ = sender.send((0, from));
         let task = tokio::spawn(async move {
-            let (mut is_backed_up, mut last_line) = (false, String::new());
+            let mut is_backed_up = false;
+            let mut last_line = String::new();
             tokio::time::sleep(delay).await;
             for file in files.iter().cycle() {
                 tokio::time::sleep(Duration::from_millis(500)).await;

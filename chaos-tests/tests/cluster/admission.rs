@@ -254,13 +254,16 @@ fn generate(rng: &mut Rng, methods: &[&'static str], quoted: &'static str) -> St
 async fn generated_rules_admit_the_same_logins_directly_and_through_the_proxy() {
     const METHODS: [&str; 4] = ["trust", "scram-sha-256", "md5", "password"];
     let (cluster, primary) = start(2).await;
-    let (mut admitted, mut refused) = (0, 0);
+    let mut admitted = 0;
+    let mut refused = 0;
     for seed in 0..std::env::var("RULE_SETS").map_or(16, |count| count.parse().unwrap()) {
-        let (rng, is_uniform) = (&mut Rng::new(seed), seed % 2 == 0);
+        let rng = &mut Rng::new(seed);
+        let is_uniform = seed % 2 == 0;
         let method = one(rng, &METHODS);
-        let rules = match is_uniform {
-            true => generate(rng, &[method], "postgres"),
-            false => generate(rng, &METHODS, "\"all\""),
+        let rules = if is_uniform {
+            generate(rng, &[method], "postgres")
+        } else {
+            generate(rng, &METHODS, "\"all\"")
         };
         load_rules(&cluster, &rules).await;
         for _ in 0..25 {
@@ -393,7 +396,8 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
 async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
     const ANN: Login = Login { user: "ann", ..APP };
     let (cluster, primary) = start(2).await;
-    let (standby, primary) = (&cluster.nodes[1 - primary], &cluster.nodes[primary]);
+    let standby = &cluster.nodes[1 - primary];
+    let primary = &cluster.nodes[primary];
     load_rules(
         &cluster,
         "host all all 127.0.0.1/32 scram-sha-256\nhost all +staff all scram-sha-256",
@@ -469,13 +473,11 @@ async fn stall(mut stream: TcpStream) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_learn_nothing_about_roles_and_do_not_keep_others_out() {
     let (cluster, _) = start(1).await;
-    let (node, remote) = (
-        &cluster.nodes[0],
-        Login {
-            from: BALANCER,
-            ..APP
-        },
-    );
+    let node = &cluster.nodes[0];
+    let remote = Login {
+        from: BALANCER,
+        ..APP
+    };
     load_rules(&cluster, "host all all all scram-sha-256").await;
     for user in ["app", "dba", "expired", "legacy", "nobody"] {
         for is_encrypted in [false, true] {
@@ -512,11 +514,9 @@ async fn strangers_learn_nothing_about_roles_and_do_not_keep_others_out() {
             }
             .on(node.dir.clone(), node.ip, client),
         );
-        let (mut proxy, mut startup, mut stalled) = (
-            remote.socket(node, RW).await.unwrap(),
-            Vec::with_capacity(1_000),
-            Vec::new(),
-        );
+        let mut proxy = remote.socket(node, RW).await.unwrap();
+        let mut startup = Vec::with_capacity(1_000);
+        let mut stalled = Vec::new();
         link.read_buf(&mut startup).await.unwrap();
         proxy.write_all(&startup).await.unwrap();
         proxy.peek(&mut [0]).await.unwrap();

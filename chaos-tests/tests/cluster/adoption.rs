@@ -15,7 +15,8 @@ fn append(node: &Node, file: &str, text: &str) {
 }
 
 fn lives_at(node: &Node) {
-    let (ip, dir) = (node.ip, node.dir.display());
+    let ip = node.ip;
+    let dir = node.dir.display();
     append(
         node,
         "postgresql.conf",
@@ -180,7 +181,8 @@ async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
 
 /// PostgreSQL binaries whose `postgres -C` is as slow as on a busy machine.
 fn slow_programs(node: &Node) -> String {
-    let (real, slow) = (plain::bin_dir(), node.dir.join("bin"));
+    let real = plain::bin_dir();
+    let slow = node.dir.join("bin");
     std::fs::create_dir(&slow).unwrap();
     for entry in real.read_dir().unwrap() {
         let name = entry.unwrap().file_name();
@@ -408,7 +410,8 @@ async fn a_server_on_another_port_is_refused_and_left_running() {
 async fn a_configuration_outside_the_data_directory_stays_there() {
     let mut cluster = TestCluster::new(3, Options::default());
     unmanaged_primary(&cluster.nodes[0]).await;
-    let (data, etc) = (cluster.nodes[0].data_dir(), cluster.nodes[0].dir.join("etc"));
+    let data = cluster.nodes[0].data_dir();
+    let etc = cluster.nodes[0].dir.join("etc");
     plain::stop(&data);
     std::fs::create_dir(&etc).unwrap();
     matriarch_chaos::cluster::chown_to_postgres(&etc);

@@ -43,9 +43,10 @@ impl Archive {
 
     /// `down` makes `archive_command` fail, `hangs` makes `restore_command` hang.
     fn set(&self, fault: &str, on: bool) {
-        match on {
-            true => std::fs::write(self.path(fault), "").unwrap(),
-            false => std::fs::remove_file(self.path(fault)).unwrap(),
+        if on {
+            std::fs::write(self.path(fault), "").unwrap()
+        } else {
+            std::fs::remove_file(self.path(fault)).unwrap()
         }
     }
 
@@ -61,7 +62,8 @@ impl Archive {
 
     /// Restores the first backup to the end of the archive, and counts the rows. A `drill` archives its new timeline.
     fn restore(&self, cluster: &TestCluster, drill: bool) -> String {
-        let (data, dir) = (cluster.dir().join("restored"), self.dir.path().display());
+        let data = cluster.dir().join("restored");
+        let dir = self.dir.path().display();
         let mut copy = std::process::Command::new("cp");
         assert!(
             copy.arg("-a")
@@ -107,7 +109,8 @@ impl Archive {
     /// Waits until a restore has as many rows as the primary.
     async fn await_complete(&self, cluster: &TestCluster, primary: usize) {
         let node = &cluster.nodes[primary];
-        let (rows, last) = (sql(node, "SELECT count(*) FROM rows").await, write(node, 0).await);
+        let rows = sql(node, "SELECT count(*) FROM rows").await;
+        let last = write(node, 0).await;
         let is_archived = async || self.path("wal").join(&last).exists();
         cluster
             .until("the last segment is archived", RETURN_S, is_archived)
@@ -244,7 +247,8 @@ async fn a_former_primary_that_returns_late_is_cloned_if_the_archive_has_only_it
     let archive = Archive::new();
     let (mut cluster, _) = begin(&archive, 3, Options::default()).await;
     let exchange = |old: &Node, fork: &str| {
-        let (wal, abandoned) = (archive.path("wal"), format!("00000001{}", &fork[8..]));
+        let wal = archive.path("wal");
+        let abandoned = format!("00000001{}", &fork[8..]);
         std::fs::copy(
             old.data_dir().join("pg_wal").join(&abandoned),
             wal.join(&abandoned),
@@ -418,7 +422,8 @@ async fn sites_that_share_only_an_archive_switch_there_and_back() {
         200
     );
     for (from, to, rows) in [(&first, &second, "1001"), (&second, &first, "1002")] {
-        let (old, new) = (&from.nodes[0], &to.nodes[0]);
+        let old = &from.nodes[0];
+        let new = &to.nodes[0];
         sql(old, "INSERT INTO rows VALUES (1)").await;
         assert_eq!(old.rest.request("PATCH", "/config", &change).await.0, 200);
         run(old, "procedure watch", 0).await;

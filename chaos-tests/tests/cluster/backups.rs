@@ -37,7 +37,9 @@ fn configure_store(cluster: &TestCluster, at: usize, nodes: &[usize]) {
     let mut all = String::new();
     for (i, node) in nodes.iter().map(|node| &cluster.nodes[*node]).enumerate() {
         let port = node.postgres.client_config().get_ports()[0];
-        let (i, data, socket) = (i + 1, node.data_dir(), node.dir.join("socket"));
+        let i = i + 1;
+        let data = node.data_dir();
+        let socket = node.dir.join("socket");
         all.push_str(&format!(
             "pg{i}-path={}\npg{i}-port={port}\npg{i}-socket-path={}\npg{i}-user=postgres\n",
             data.display(),
@@ -99,7 +101,8 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
 
     // A replica is reinitialized from it.
     let rebuilt = others[1];
-    let (file, name) = (cluster.nodes[rebuilt].file(), cluster.nodes[rebuilt].name.clone());
+    let file = cluster.nodes[rebuilt].file();
+    let name = cluster.nodes[rebuilt].name.clone();
     let scope = cluster.patroni_field(rebuilt, "/patroni/scope").await;
     let (code, printed) =
         matriarch(&["-c", file.to_str().unwrap(), "reinit", &scope, &name, "--force"]).await;

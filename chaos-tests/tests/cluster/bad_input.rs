@@ -95,12 +95,11 @@ async fn a_second_daemon_on_the_same_files_is_refused_and_the_first_keeps_runnin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
     let mut cluster = TestCluster::new(1, Options::default());
-    let (node, other) = (&cluster.nodes[0], cluster.dir().join("distribution"));
+    let node = &cluster.nodes[0];
+    let other = cluster.dir().join("distribution");
     plain::initdb(&other);
-    let (port, socket) = (
-        POSTGRES_PORT.to_string(),
-        node.dir.join("socket").display().to_string(),
-    );
+    let port = POSTGRES_PORT.to_string();
+    let socket = node.dir.join("socket").display().to_string();
     let place = format!(
         "-c port={port} -c listen_addresses={} -c unix_socket_directories={socket}",
         node.ip
@@ -180,10 +179,8 @@ async fn garbage_on_the_ports_closes_the_connection_and_does_nothing_else() {
     let client = matriarch_chaos::Writer::start(&cluster);
     client.await_writes(&cluster, 10, 20).await;
     let lines = cluster.nodes[primary].log().lines().count();
-    let (peer, rest) = (
-        cluster.nodes[primary].peer_addr(),
-        cluster.nodes[primary].rest_addr(),
-    );
+    let peer = cluster.nodes[primary].peer_addr();
+    let rest = cluster.nodes[primary].rest_addr();
     let silent: Vec<TcpStream> = (0..50).map(|_| TcpStream::connect(peer).unwrap()).collect();
     let sent = tokio::task::spawn_blocking(move || {
         let all = garbage();

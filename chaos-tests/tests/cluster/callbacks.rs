@@ -150,10 +150,8 @@ async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
     cluster.nodes.iter().for_each(record_calls);
     cluster.nodes.iter_mut().for_each(Node::start);
     let old = cluster.await_converged(STARTUP_S).await;
-    let (new, scope) = (
-        cluster.others(old)[0],
-        cluster.nodes[old].rest.patroni("/patroni/scope").await.unwrap(),
-    );
+    let new = cluster.others(old)[0];
+    let scope = cluster.nodes[old].rest.patroni("/patroni/scope").await.unwrap();
     let body = format!(r#"{{"leader": "{}"}}"#, cluster.nodes[old].name);
     assert_eq!(
         cluster.nodes[old]
@@ -167,10 +165,8 @@ async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
     await_calls(&cluster, old, &format!("on_role_change replica {scope}")).await;
     let lines = recorded_calls(&cluster.nodes[old]);
     let place = |what: String| lines.iter().position(|line| *line == what);
-    let (stopped, changed) = (
-        place(format!("on_stop primary {scope}")),
-        place(format!("on_role_change replica {scope}")),
-    );
+    let stopped = place(format!("on_stop primary {scope}"));
+    let changed = place(format!("on_role_change replica {scope}"));
     assert!(stopped.is_some() && stopped < changed, "{lines:?}");
 }
 

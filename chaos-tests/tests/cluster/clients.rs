@@ -348,7 +348,8 @@ async fn verifies_servers(more: &str) {
     };
     let mut cluster = TestCluster::new(1, options);
     certificate::install(&cluster);
-    let (at, dir) = (cluster.nodes[0].ip, cluster.nodes[0].dir.clone());
+    let at = cluster.nodes[0].ip;
+    let dir = cluster.nodes[0].dir.clone();
     let other = tempfile::tempdir().unwrap();
     let (other_ca, _) = certificate::write(other.path(), [at.to_string(), "other".to_owned()]);
     let ca = dir.join("ca.crt");

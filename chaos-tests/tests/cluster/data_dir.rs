@@ -36,10 +36,8 @@ async fn stale_lock_files_do_not_keep_a_node_down() {
         node.start();
     }
     let standby = 1 - cluster.await_converged(RETURN_S).await;
-    let (data, sockets) = (
-        cluster.nodes[standby].data_dir(),
-        cluster.nodes[standby].dir.join("socket"),
-    );
+    let data = cluster.nodes[standby].data_dir();
+    let sockets = cluster.nodes[standby].dir.join("socket");
     let lock = format!(".s.PGSQL.{}.lock", matriarch_chaos::addresses::POSTGRES_PORT);
 
     // What a power failure leaves.
@@ -70,8 +68,10 @@ async fn stale_lock_files_do_not_keep_a_node_down() {
 async fn a_member_without_its_data_votes_and_is_cloned_from_a_source_that_works() {
     let mut cluster = TestCluster::start(3, Options::long_lease()).await;
     let primary = cluster.await_converged(STARTUP_S).await;
-    let (standby, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);
-    let (data, gone) = (cluster.nodes[standby].data_dir(), cluster.dir().join("gone"));
+    let standby = cluster.others(primary)[0];
+    let other = cluster.others(primary)[1];
+    let data = cluster.nodes[standby].data_dir();
+    let gone = cluster.dir().join("gone");
     // No base backup of the primary can succeed.
     let unreadable = cluster.nodes[primary].data_dir().join("unreadable");
     fs::write(&unreadable, "x").unwrap();
@@ -214,7 +214,8 @@ async fn the_copy_of_a_replica_method_survives_a_power_failure() {
     cluster.nodes[2].postgres.sql("CHECKPOINT").await.unwrap();
     cluster.nodes[2].terminate();
     cluster.nodes[2].await_exit().await;
-    let (data, snapshot) = (cluster.nodes[2].data_dir(), cluster.nodes[2].dir.join("snapshot"));
+    let data = cluster.nodes[2].data_dir();
+    let snapshot = cluster.nodes[2].dir.join("snapshot");
     let moved = std::process::Command::new("mv").args([&data, &snapshot]).status();
     assert!(moved.unwrap().success());
     let since = cluster.nodes[2].log().len();

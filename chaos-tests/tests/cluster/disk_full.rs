@@ -88,10 +88,8 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
     let new = cluster.await_primary(30, |i| i != old).await;
     clients.await_writes(&cluster).await;
     await_disk_condition(&cluster, old, new, "is full").await;
-    let (pids, data) = (
-        cluster.nodes[old].postgres.postmaster_pid(),
-        cluster.nodes[old].data_dir(),
-    );
+    let pids = cluster.nodes[old].postgres.postmaster_pid();
+    let data = cluster.nodes[old].data_dir();
     assert_eq!(pids, None, "PostgreSQL was started on a full disk");
     assert!(data.join("global/pg_control").is_file(), "the data is as it was");
     cluster.disks[old].free();

@@ -24,7 +24,8 @@ async fn a_crashed_primary_whose_processes_cannot_exit_is_replaced() {
         };
         cluster.nodes.iter_mut().for_each(Node::start);
         let old = cluster.await_converged(RETURN_S).await;
-        let (server, clients) = (&cluster.nodes[old].postgres, Clients::start(&cluster).await);
+        let server = &cluster.nodes[old].postgres;
+        let clients = Clients::start(&cluster).await;
         let stall = cluster.disks[old].stall();
         let writing = "SELECT bool_or(wait_event ILIKE 'walwrite') FROM pg_stat_activity";
         let is_stuck = async || server.sql(writing).await.as_deref() == Ok("t");

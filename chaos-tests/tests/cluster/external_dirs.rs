@@ -158,7 +158,8 @@ async fn data_that_is_kept_in_a_mount_point_is_shown_and_survives_a_rejoin() {
         cluster.switch_over(primary, 2).await;
         cluster.await_converged(RETURN_S).await;
     }
-    let (kept, rows) = (data_of(&cluster, 2).join("pgsql_tmp.kept-1"), "x".repeat(3 << 20));
+    let kept = data_of(&cluster, 2).join("pgsql_tmp.kept-1");
+    let rows = "x".repeat(3 << 20);
     make(&kept);
     write(&kept.join("rows"), &rows);
     cluster

@@ -102,7 +102,8 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     node.postgres.kill_postmaster();
     let replays = |process: &processes::Process| process.title().contains(": startup");
     let startup = freeze_matching(&cluster, 0, "recovery", replays).await;
-    let (postmaster, logged) = (node.postgres.postmaster_pid(), node.log().len());
+    let postmaster = node.postgres.postmaster_pid();
+    let logged = node.log().len();
     tokio::time::sleep(Duration::from_secs(HANG_S * 2)).await;
     processes::thaw(startup);
     let open = async || {

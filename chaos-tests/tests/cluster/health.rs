@@ -41,13 +41,15 @@ pub async fn await_condition(cluster: &TestCluster, node: usize, exit: i32, code
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     let mut options = Options::synchronous("quorum");
-    (options.ttl, options.max_connections) = (Options::long_lease().ttl, 25);
+    options.ttl = Options::long_lease().ttl;
+    options.max_connections = 25;
     options.parameters = vec!["archive_mode: 'on'", "archive_command: 'test ! -e {dir}/broken'"];
     // The faults are to be reported, not repaired.
     options.dcs.push("primary_hang_timeout: 0".to_owned());
     let mut cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_converged(RETURN_S).await;
-    let (observer, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let observer = cluster.others(primary)[0];
+    let other = cluster.others(primary)[1];
     let sql = async |text: &str| drop(cluster.nodes[primary].postgres.sql(text).await.unwrap());
     sql("CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE t (id int)").await;
     await_healthy(&cluster, observer).await;
@@ -121,7 +123,8 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     }
 
     // What works now, but would fail at the next start or failover.
-    let (odd, certificate) = (&cluster.nodes[other], cluster.dir().join("ca.crt"));
+    let odd = &cluster.nodes[other];
+    let certificate = cluster.dir().join("ca.crt");
     let original = std::fs::read_to_string(odd.file()).unwrap();
     std::fs::write(&certificate, "not a certificate").unwrap();
     let sections = format!(
@@ -242,7 +245,8 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
     }
     let primary = cluster.await_converged(matriarch_chaos::STARTUP_S).await;
     // The name breaks a tie, so the first standby would be elected.
-    let (odd, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let odd = cluster.others(primary)[0];
+    let intact = cluster.others(primary)[1];
     let mut sources = [(primary, "en_US"), (odd, "da_DK"), (intact, "en_US")].into_iter();
     if !sources.all(|(node, source)| define_locale(&cluster.nodes[node], source)) {
         matriarch_chaos::skipped!("localedef or the locale sources are not installed");

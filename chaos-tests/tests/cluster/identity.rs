@@ -118,10 +118,8 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
         "CREATE TABLE t AS SELECT generate_series(1, 1000)",
     )
     .await;
-    let (node, elected) = (
-        &cluster.nodes[survivor],
-        cluster.nodes[survivor].dir.join("elected"),
-    );
+    let node = &cluster.nodes[survivor];
+    let elected = cluster.nodes[survivor].dir.join("elected");
     let body = format!(
         r#"{{"leader": "{}", "candidate": "{}"}}"#,
         cluster.nodes[primary].name, node.name

@@ -18,7 +18,8 @@ async fn an_operators_failover_needs_nothing_from_a_primary_whose_disk_hangs() {
         };
         cluster.nodes.iter_mut().for_each(Node::start);
         let old = cluster.await_converged(RETURN_S).await;
-        let (new, clients) = (cluster.others(old)[0], Clients::start(&cluster).await);
+        let new = cluster.others(old)[0];
+        let clients = Clients::start(&cluster).await;
         let stall = cluster.disks[old].stall();
         await_condition(&cluster, new, 2, Code::DiskFailing).await;
         let name = &cluster.nodes[new].name;
@@ -60,17 +61,16 @@ async fn errors_of_an_idle_raft_disk_are_reported_and_end_the_failure_tolerance(
 async fn a_standby_keeps_its_name_when_it_leaves_and_joins_the_quorum() {
     let cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
     let primary = cluster.await_converged(RETURN_S).await;
-    let (standby, clients) = (
-        &cluster.nodes[cluster.others(primary)[0]],
-        Clients::start(&cluster).await,
-    );
+    let standby = &cluster.nodes[cluster.others(primary)[0]];
+    let clients = Clients::start(&cluster).await;
     let is_listed = async || {
         cluster
             .sql("SHOW synchronous_standby_names")
             .await
             .contains(&standby.name)
     };
-    let (logged, receiver) = (standby.log().len(), standby.postgres.freeze_receiver());
+    let logged = standby.log().len();
+    let receiver = standby.postgres.freeze_receiver();
     cluster
         .until("its removal", RETURN_S, async || !is_listed().await)
         .await;
@@ -213,7 +213,8 @@ async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
     };
     cluster.nodes.iter_mut().for_each(Node::start);
     let primary = cluster.await_converged(RETURN_S).await;
-    let (server, other) = (&cluster.nodes[primary].postgres, cluster.others(primary)[0]);
+    let server = &cluster.nodes[primary].postgres;
+    let other = cluster.others(primary)[0];
     server.sql(COMMIT).await.unwrap();
     let _stall = cluster.disks[primary].stall();
     cluster

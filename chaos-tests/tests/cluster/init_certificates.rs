@@ -9,7 +9,8 @@ use matriarch_chaos::{Options, TestCluster, plain};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ip_address_is_verified_by_every_installed_libpq() {
     let cluster = TestCluster::new(1, Options::default());
-    let (node, created) = (&cluster.nodes[0], cluster.dir().join("made"));
+    let node = &cluster.nodes[0];
+    let created = cluster.dir().join("made");
     let ip = node.ip.to_string();
     let (code, text) = matriarch(&["init", "-o", created.to_str().unwrap(), &ip]).await;
     assert_eq!(code, 0, "{text}");

@@ -103,7 +103,8 @@ async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_ag
 
     let now = cluster.await_primary(FAILOVER_S, |_| true).await;
     let gone = if now == 4 { 3 } else { 4 };
-    let (name, own) = (cluster.nodes[gone].name.clone(), cluster.nodes[now].name.clone());
+    let name = cluster.nodes[gone].name.clone();
+    let own = cluster.nodes[now].name.clone();
     let (done, printed) = member(&cluster.nodes[gone], &format!("remove {own} --force")).await;
     assert!(
         !done && printed.contains(&format!("cannot remove {own}: it is the primary")),

@@ -351,7 +351,8 @@ async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
     let cluster = TestCluster::start(3, Options::default()).await;
     writer::prepare(&cluster).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let (ctl, replica) = (Patronictl::link(&cluster, primary), cluster.others(primary)[1]);
+    let ctl = Patronictl::link(&cluster, primary);
+    let replica = cluster.others(primary)[1];
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
     let name = cluster.nodes[replica].name.clone();
     let started_at = "SELECT pg_postmaster_start_time()";

@@ -138,7 +138,8 @@ impl Pooled {
 
     /// Has 50 clients run short transactions before, during and after `action`. Returns their commits and errors.
     async fn under_load(&self, what: &str, action: impl Future) -> (u64, Vec<Error>) {
-        let (load, mut writers) = (Arc::new(Load::default()), JoinSet::new());
+        let load = Arc::new(Load::default());
+        let mut writers = JoinSet::new();
         for id in 0..50_u8 {
             let client = self.client(usize::from(id) % self.cluster.nodes.len()).await;
             writers.spawn(Arc::clone(&load).write(client, id.into()));
@@ -153,7 +154,8 @@ impl Pooled {
             .into_iter()
             .filter_map(Result::err)
             .collect();
-        let (commits, longest_ms) = (load.commits.load(Relaxed), load.longest_ms.load(Relaxed));
+        let commits = load.commits.load(Relaxed);
+        let longest_ms = load.longest_ms.load(Relaxed);
         println!(
             "{what}: {commits} commits, {} errors, longest transaction {longest_ms} ms",
             errors.len()
@@ -193,7 +195,8 @@ impl Load {
     async fn write(self: Arc<Self>, mut client: Client, id: i32) -> Result<(), Error> {
         let statement = client.prepare("SELECT place('orders', $1)").await?;
         loop {
-            let (started, is_last) = (clock::now(), self.is_over.load(Relaxed));
+            let started = clock::now();
+            let is_last = self.is_over.load(Relaxed);
             let transaction = client.transaction().await?;
             transaction.execute(&statement, &[&id]).await?;
             transaction.commit().await?;
@@ -212,7 +215,9 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
     let Some(pooled) = Pooled::start(3, false).await else {
         return;
     };
-    let (cluster, mut idle, mut commits) = (&pooled.cluster, Vec::new(), 0);
+    let cluster = &pooled.cluster;
+    let mut idle = Vec::new();
+    let mut commits = 0;
     while idle.len() < 1_950 {
         let each =
             async || <[Client; 3]>::from(tokio::join!(pooled.client(0), pooled.client(1), pooled.client(2)));

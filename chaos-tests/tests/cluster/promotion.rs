@@ -63,7 +63,8 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
     for node in &standbys {
         cluster.await_streaming(*node, RETURN_S).await;
     }
-    let (first, second) = (&cluster.nodes[standbys[0]], &cluster.nodes[standbys[1]]);
+    let first = &cluster.nodes[standbys[0]];
+    let second = &cluster.nodes[standbys[1]];
     let bystander = session(first, "SELECT 1").await;
     let _snapshot = session(
         second,
@@ -88,7 +89,8 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
     let (mut cluster, old) = strict_cluster().await;
-    let (next, other) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let next = cluster.others(old)[0];
+    let other = cluster.others(old)[1];
     let server = |node: usize| &cluster.nodes[node].postgres;
     let sender = async |node: usize| -> i32 {
         let query = format!(
@@ -142,7 +144,8 @@ async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
     let clients = Clients::start(&cluster).await;
-    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+    let second = cluster.others(first)[0];
+    let third = cluster.others(first)[1];
 
     // The receiver of the standby that has to follow the new primary.
     let receiver = cluster.nodes[third].postgres.freeze_receiver();
@@ -260,7 +263,8 @@ async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() 
         let old = cluster.await_converged(RETURN_S).await;
         await_quorum(&cluster, old, 2).await;
         let candidate = cluster.others(old)[0];
-        let (node, logged) = (&cluster.nodes[candidate], cluster.nodes[candidate].log().len());
+        let node = &cluster.nodes[candidate];
+        let logged = cluster.nodes[candidate].log().len();
         let hold = node.dir.join("hold");
         std::fs::write(&hold, "").unwrap();
         let disturb = async {
@@ -378,7 +382,8 @@ async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
 
 /// Requests the promotion, and returns when the standby leader is elected and waits for the removal of the returned file.
 async fn promote_held(cluster: &TestCluster, leader: usize, body: &str) -> std::path::PathBuf {
-    let (node, logged) = (&cluster.nodes[leader], cluster.nodes[leader].log().len());
+    let node = &cluster.nodes[leader];
+    let logged = cluster.nodes[leader].log().len();
     let hold = node.dir.join("hold");
     std::fs::write(&hold, "").unwrap();
     cluster
@@ -422,7 +427,8 @@ async fn a_standby_leader_that_is_cut_off_during_its_promotion_acknowledges_noth
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_token_names() {
     let (first, mut second, leader) = two_sites(Options::default()).await;
-    let (source, others) = (&first.nodes[0], second.others(leader));
+    let source = &first.nodes[0];
+    let others = second.others(leader);
     let fit = async || {
         second
             .get_latest(leader, "/cluster")

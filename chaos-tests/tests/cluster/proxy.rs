@@ -132,7 +132,8 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     cluster
         .until("every proxy leads two readers to two replicas", 20, async || {
             for node in &cluster.nodes {
-                let (one, two) = (reader(node).await, reader(node).await);
+                let one = reader(node).await;
+                let two = reader(node).await;
                 let places = one.zip(two).map(|((_, one), (_, two))| (one, two));
                 if places.is_none_or(|(one, two)| one == two) {
                     return false;
@@ -235,7 +236,8 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
     held.batch_execute("BEGIN; SELECT 1").await.unwrap();
     let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].kill_all();
-    let (mut waiting, mut probes) = (Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut probes = Vec::new();
     for i in 0..20 {
         let node = &cluster.nodes[others[i % 2]];
         let config = through(node, &[RW]);
@@ -279,7 +281,8 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
         .min()
         .unwrap();
     let after_ms = |at: &u64| at.saturating_sub(first) / 1_000_000;
-    let (soonest, latest) = (served.iter().min().unwrap(), served.iter().max().unwrap());
+    let soonest = served.iter().min().unwrap();
+    let latest = served.iter().max().unwrap();
     eprintln!(
         "served {} to {} ms after the first commit; so many at once take {} ms without a proxy",
         after_ms(soonest),
@@ -308,7 +311,8 @@ async fn new_connections_notice_nothing_of_a_switchover() {
             let stopped = stopped.clone();
             tokio::spawn(async move {
                 let mut longest = Duration::ZERO;
-                let (mut places, mut half_done) = (Vec::new(), 0);
+                let mut places = Vec::new();
+                let mut half_done = 0;
                 while !stopped.latest() {
                     let started = matriarch_base::clock::boot_ns();
                     // Its query may be interrupted when the primary stops, and so may one login in progress.

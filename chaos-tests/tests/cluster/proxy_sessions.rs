@@ -103,7 +103,8 @@ async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clien
     const OWN: &str = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
     let cluster = TestCluster::start(3, options(None, Some("quorum"))).await;
     let old = cluster.await_converged(RETURN_S).await;
-    let (new, primary) = (cluster.others(old)[0], &cluster.nodes[old].postgres);
+    let new = cluster.others(old)[0];
+    let primary = &cluster.nodes[old].postgres;
     listening(&cluster).await;
     if primary.sql("SHOW idle_session_timeout").await.is_ok() {
         let change = "ALTER ROLE postgres SET idle_session_timeout = 1000; \
@@ -158,7 +159,8 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     std::fs::write(file.path(), format!("\"postgres\" \"{password}\"\n")).unwrap();
     listening(&cluster).await;
     // The file is read again within a moment, and long before a switchover is over.
-    let (to, third) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let to = cluster.others(old)[0];
+    let third = cluster.others(old)[1];
     let mut sessions = Vec::new();
     for number in 0..12 {
         sessions.push(idle_session(&cluster.nodes[[to, third][number % 2]], number).await);
@@ -399,10 +401,8 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     let lost = lost(&cluster.nodes[primary], &results).await;
     let direct = self::lost(&cluster.nodes[primary], &direct).await;
-    let (acked, unknown) = (
-        results.acked.lock().unwrap().len(),
-        results.unknown.load(Ordering::SeqCst),
-    );
+    let acked = results.acked.lock().unwrap().len();
+    let unknown = results.unknown.load(Ordering::SeqCst);
     eprintln!(
         "{acked} rows acknowledged, {unknown} unknown; without the proxy {} lost",
         direct.len()
@@ -451,14 +451,10 @@ async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
     ] {
         let old = cluster.await_converged(RETURN_S).await;
         let new = cluster.others(old)[0];
-        let (file, server) = (
-            cluster.nodes[new].data_dir().join("postgresql.auto.conf"),
-            &cluster.nodes[new].postgres,
-        );
-        let (original, show) = (
-            std::fs::read_to_string(&file).unwrap(),
-            format!("SELECT concat(current_setting('{name}', true))"),
-        );
+        let file = cluster.nodes[new].data_dir().join("postgresql.auto.conf");
+        let server = &cluster.nodes[new].postgres;
+        let original = std::fs::read_to_string(&file).unwrap();
+        let show = format!("SELECT concat(current_setting('{name}', true))");
         std::fs::write(&file, format!("{original}{name} = '{value}'\n")).unwrap();
         server.sql("SELECT pg_reload_conf()").await.unwrap();
         cluster
@@ -473,7 +469,8 @@ async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
         server.sql("SELECT pg_reload_conf()").await.unwrap();
     }
     let old = cluster.await_converged(RETURN_S).await;
-    let (primary, candidate) = (&cluster.nodes[old], &cluster.nodes[cluster.others(old)[0]].name);
+    let primary = &cluster.nodes[old];
+    let candidate = &cluster.nodes[cluster.others(old)[0]].name;
     let dynamic =
         "CREATE FUNCTION dynamic() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'SELECT'; END $$";
     primary.postgres.sql(dynamic).await.unwrap();

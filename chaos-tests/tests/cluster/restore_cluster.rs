@@ -100,10 +100,8 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
-    let (addresses, options) = (
-        Addresses::take(3),
-        Options::synchronous("quorum").with("synchronous_mode_strict: true"),
-    );
+    let addresses = Addresses::take(3);
+    let options = Options::synchronous("quorum").with("synchronous_mode_strict: true");
     let is_spread = nix::unistd::Uid::effective().is_root();
     if !is_spread {
         matriarch_chaos::skipped!("mounts need root");
@@ -335,10 +333,8 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     let (bundle, aside) = (backup.join("bundle/1"), cluster.dir().join("bundle"));
     std::fs::rename(&bundle, &aside).unwrap();
     nix::unistd::mkfifo(&bundle, nix::sys::stat::Mode::all()).unwrap();
-    let (restore, mut writing) = (
-        ["-c", &file, "restore", "--to", &target, "--no-cutover"],
-        std::fs::File::options(),
-    );
+    let restore = ["-c", &file, "restore", "--to", &target, "--no-cutover"];
+    let mut writing = std::fs::File::options();
     writing.write(true).custom_flags(nix::libc::O_NONBLOCK);
     let _pipe = tokio::select! {
         ended = matriarch(&restore) => panic!("{ended:?}"),
@@ -425,10 +421,8 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     cluster.sql("COMMIT PREPARED 'p'").await;
     run(&cluster, 0, 0, &["restore", "--to", "prepared", "--force"]).await;
     expect_everywhere(&cluster, COUNT, "1").await;
-    let (standby, scope) = (
-        &cluster.nodes[cluster.others(primary)[0]],
-        cluster.patroni_field(0, "/patroni/scope").await,
-    );
+    let standby = &cluster.nodes[cluster.others(primary)[0]];
+    let scope = cluster.patroni_field(0, "/patroni/scope").await;
     let before = standby.log().len();
     run(&cluster, 0, 0, &["reinit", &scope, &standby.name, "--force"]).await;
     let has_joined = async || {
@@ -468,10 +462,8 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
 
 /// Restores the oldest backup that has the table to the latest timeline, and counts the rows.
 fn restore_plainly(cluster: &TestCluster) -> String {
-    let (dir, backups) = (
-        cluster.dir().join("plain"),
-        cluster.dir().join("repository/backup/main"),
-    );
+    let dir = cluster.dir().join("plain");
+    let backups = cluster.dir().join("repository/backup/main");
     let label = entries(&backups, |name| name.ends_with('I')).remove(0);
     plain::restore(
         &cluster.nodes[0],
@@ -617,10 +609,8 @@ async fn every_node_is_killed_in_every_phase() {
     cluster
         .sql("CREATE EXTENSION amcheck; CREATE TABLE t (id serial PRIMARY KEY)")
         .await;
-    let (file, mode) = (
-        cluster.dir().join("operator.yml"),
-        std::env::var("RESTORE_MODE").ok(),
-    );
+    let file = cluster.dir().join("operator.yml");
+    let mode = std::env::var("RESTORE_MODE").ok();
     // A command that names a file of a node would be killed with it.
     std::fs::copy(cluster.nodes[0].file(), &file).unwrap();
     let rounds = PHASES
@@ -628,15 +618,16 @@ async fn every_node_is_killed_in_every_phase() {
         .flat_map(|phase| (0..3).map(move |role| (phase, role)));
     for (round, (wanted, role)) in rounds.enumerate() {
         cluster.sql("INSERT INTO t DEFAULT VALUES").await;
-        let (restored, target) = (
-            cluster.sql(COUNT).await,
-            cluster.sql("SELECT pg_current_wal_insert_lsn()").await,
-        );
+        let restored = cluster.sql(COUNT).await;
+        let target = cluster.sql("SELECT pg_current_wal_insert_lsn()").await;
         cluster.sql("INSERT INTO t DEFAULT VALUES").await;
-        let (former, rolls_back) = (cluster.sql(COUNT).await, round % 2 == 1);
+        let former = cluster.sql(COUNT).await;
+        let rolls_back = round % 2 == 1;
         let victim = (cluster.await_converged(RETURN_S).await + role) % 3;
         // A killed node may abort the restore by design. The operator then repeats the request, which is not a retry of a failed check.
-        let (mut is_killed, mut is_cut_over, began) = (false, false, boot_ns());
+        let mut is_killed = false;
+        let mut is_cut_over = false;
+        let began = boot_ns();
         let mut command: Option<tokio::task::JoinHandle<(i32, String)>> = None;
         loop {
             assert!(
@@ -700,8 +691,10 @@ async fn random_moments_have_exactly_the_rows_committed_by_then() {
     let client = Writer::start_paced(&cluster, Duration::from_millis(2));
     let now = || (boot_ns(), jiff::Timestamp::now());
     // Each period has its first and last moment, and the interval whose commits the restore before it has given up.
-    let (mut periods, mut given_up) = (Vec::new(), 0..0);
-    let (mut target, mut replaced) = (now(), 0);
+    let mut periods = Vec::new();
+    let mut given_up = 0..0;
+    let mut target = now();
+    let mut replaced = 0;
     for step in 0..6 {
         client.await_writes(&cluster, 30, FAILOVER_S).await;
         let from = now();
@@ -745,7 +738,8 @@ async fn random_moments_have_exactly_the_rows_committed_by_then() {
         let ((from, time), until, given_up) = &periods[trial % periods.len()];
         let offset =
             u64::from(jiff::Timestamp::now().subsec_nanosecond().unsigned_abs()) * 7_919 % (until - from);
-        let (at, time) = (from + offset, *time + Duration::from_nanos(offset));
+        let at = from + offset;
+        let time = *time + Duration::from_nanos(offset);
         await_idle(&cluster, 0).await;
         let output = run(
             &cluster,

@@ -52,11 +52,10 @@ async fn postgresql_and_scripts_inherit_no_capabilities() {
         assert!(command.args(&words[1..]).arg(&dir).status().unwrap().success());
     }
     // As systemd starts it.
-    let (uid, gid) = (format!("--reuid={uid}"), format!("--regid={gid}"));
-    let (inheritable, ambient) = (
-        format!("--inh-caps={CAPABILITIES}"),
-        format!("--ambient-caps={CAPABILITIES}"),
-    );
+    let uid = format!("--reuid={uid}");
+    let gid = format!("--regid={gid}");
+    let inheritable = format!("--inh-caps={CAPABILITIES}");
+    let ambient = format!("--ambient-caps={CAPABILITIES}");
     let mut daemon = Command::new("setpriv")
         .args([&uid, &gid, "--init-groups", &inheritable, &ambient])
         .arg(matriarch_binary())
@@ -369,7 +368,8 @@ async fn a_proxy_header_from_an_unlisted_address_closes_the_connection() {
 async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections() {
     let (cluster, at) = behind("127.0.0.0/8").await;
     let node = &cluster.nodes[0];
-    let (here, away) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 7));
+    let here = Ipv4Addr::LOCALHOST;
+    let away = Ipv4Addr::new(192, 0, 2, 7);
     node.postgres
         .sql("CREATE ROLE dba SUPERUSER LOGIN")
         .await

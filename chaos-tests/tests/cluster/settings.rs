@@ -237,7 +237,8 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
 async fn concurrent_configuration_changes_are_each_applied_or_refused() {
     let cluster = TestCluster::start(3, Options::long_lease()).await;
     cluster.await_primary(20, |_| true).await;
-    let (mut expected, mut unknown) = (BTreeMap::new(), Vec::new());
+    let mut expected = BTreeMap::new();
+    let mut unknown = Vec::new();
     for round in 0..10 {
         let change = |node: usize| format!(r#"{{"app": {{"round{round}-node{node}": 1}}}}"#);
         let bodies = [change(0), change(1), change(2)];

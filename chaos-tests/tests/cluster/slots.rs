@@ -73,7 +73,8 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
 async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
     let mut cluster = TestCluster::start(3, Options::low_wal_retention()).await;
     let old = cluster.await_converged(STARTUP_S).await;
-    let (absent, new) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let absent = cluster.others(old)[0];
+    let new = cluster.others(old)[1];
     let name = cluster.nodes[absent].name.clone();
     cluster
         .until("the standby keeps a slot, too", RETURN_S, async || {
@@ -278,7 +279,8 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     options.shared_parameters.push("wal_level: logical");
     let mut cluster = TestCluster::start(3, options).await;
     let first = cluster.await_converged(STARTUP_S).await;
-    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+    let second = cluster.others(first)[0];
+    let third = cluster.others(first)[1];
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
     sql(first, "CREATE TABLE changes (id int)").await;
     sql(
@@ -323,7 +325,8 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         cluster.await_converged(STARTUP_S).await;
     };
     let tag = async |node: usize, tags: &str| {
-        let (file, rest) = (cluster.nodes[node].file(), &cluster.nodes[node].rest);
+        let file = cluster.nodes[node].file();
+        let rest = &cluster.nodes[node].rest;
         std::fs::write(
             &file,
             format!("{}tags: {{{tags}}}\n", std::fs::read_to_string(&file).unwrap()),
@@ -389,7 +392,8 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         cluster.nodes[node].start();
     }
     let request = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[second].name);
-    let (name, rest) = (&cluster.nodes[second].name, &cluster.nodes[second].rest);
+    let name = &cluster.nodes[second].name;
+    let rest = &cluster.nodes[second].rest;
     let is_ready = async || {
         let state = rest.get_json("/explain").await.unwrap_or_default();
         let mut members = state["members"].as_array().into_iter().flatten();

@@ -151,7 +151,8 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     sql(old, "CREATE TABLE rows AS SELECT 1 AS id").await;
 
     // The standby is listed first, and libpq alone would stream from it.
-    let (standby, primary) = (&first.nodes[new], &first.nodes[old]);
+    let standby = &first.nodes[new];
+    let primary = &first.nodes[old];
     let port = primary.postgres.client_config().get_ports()[0];
     let section = format!(r#"{{"host": "{},{}", "port": {port}}}"#, standby.ip, primary.ip);
     let mut second = TestCluster::new(
@@ -250,7 +251,8 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
     let options = Options::synchronous("quorum").with("synchronous_mode_strict: true");
     let mut cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_converged(STARTUP_S).await;
-    let (complete, lagging) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let complete = cluster.others(primary)[0];
+    let lagging = cluster.others(primary)[1];
     let sql = async |node: &Node, text: &str| node.postgres.sql(text).await.unwrap();
     sql(&cluster.nodes[primary], "CREATE TABLE rows AS SELECT 1 AS id").await;
     let has = async |node: &Node, count: &str| rows(node).await == count;

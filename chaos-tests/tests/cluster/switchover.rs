@@ -58,7 +58,8 @@ async fn assert_logged_once(cluster: &TestCluster, new: usize, passed_over: usiz
             log(new).contains(&leads) && log(passed_over).contains(&follows)
         })
         .await;
-    let (new, other) = (log(new), log(passed_over));
+    let new = log(new);
+    let other = log(passed_over);
     let promoted = "INFO: promoted self to leader by acquiring session lock";
     assert!(new.contains(promoted), "{new}");
     assert_eq!(new.matches(&leads).count(), 1, "{new}");
@@ -105,7 +106,8 @@ async fn assert_lossless_switchover(mode: Option<&'static str>) {
     let mut gaps = Vec::new();
     for _ in 0..2 {
         let others = cluster.others(present);
-        let (to, observer) = (others[0], others[1]);
+        let to = others[0];
+        let observer = others[1];
         let readers = cluster.nodes[observer].postgres.postmaster_pid();
         let before: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
         let since = matriarch_base::clock::boot_ns();
@@ -201,7 +203,8 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
         "switchover is not possible: no good candidates have been found",
     );
     let third = cluster.others(old)[1];
-    let (other, observer) = (&cluster.nodes[third].name, &cluster.nodes[to].name);
+    let other = &cluster.nodes[third].name;
+    let observer = &cluster.nodes[to].name;
     let instead = format!("Switched over to \"{other}\" instead of \"{observer}\"");
     let answer = (status, text.as_str());
     assert!(
@@ -220,10 +223,12 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
     let cluster = start_cluster(None).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
-    let (to, bystander) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let to = cluster.others(old)[0];
+    let bystander = cluster.others(old)[1];
     let frozen = cluster.nodes[bystander].postgres.freeze_receiver();
     clients.await_writes(&cluster).await;
-    let (started, since) = (cluster.nodes[old].log().len(), matriarch_base::clock::boot_ns());
+    let started = cluster.nodes[old].log().len();
+    let since = matriarch_base::clock::boot_ns();
     let body = switchover(&cluster, old, to);
     let node = &cluster.nodes[old];
     let stall_login = async {

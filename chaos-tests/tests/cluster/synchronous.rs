@@ -213,7 +213,8 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
 
 /// Whether the leaders have logged both messages, in this order, after these log offsets. The primary has been notified by then.
 fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
-    let (alone, proved) = ("rule=unreplicated-commits", "rule=sync-settled");
+    let alone = "rule=unreplicated-commits";
+    let proved = "rule=sync-settled";
     let log = cluster
         .nodes
         .iter()

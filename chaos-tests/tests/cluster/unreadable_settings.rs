@@ -8,7 +8,8 @@ async fn parameters_that_cannot_be_read_are_not_replaced_by_defaults() {
     let mut cluster = TestCluster::new(1, Options::long_lease());
     let data = cluster.nodes[0].data_dir();
     plain::initdb(&data);
-    let (conf, included) = (data.join("postgresql.conf"), cluster.dir().join("included.conf"));
+    let conf = data.join("postgresql.conf");
+    let included = cluster.dir().join("included.conf");
     let text = std::fs::read_to_string(&conf).unwrap();
     std::fs::write(&conf, format!("{text}include '{}'\n", included.display())).unwrap();
     cluster.nodes[0].start();

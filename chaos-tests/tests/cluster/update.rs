@@ -85,9 +85,12 @@ async fn switch_to(cluster: &TestCluster, node: usize, clients: &Clients) {
 /// The contents of the files below a directory.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let contents = |path: PathBuf| match path.is_dir() {
-        true => files(&path),
-        false => BTreeMap::from_iter(std::fs::read(&path).map(|bytes| (path, bytes))),
+    let contents = |path: PathBuf| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            BTreeMap::from_iter(std::fs::read(&path).map(|bytes| (path, bytes)))
+        }
     };
     paths.flat_map(contents).collect()
 }
@@ -97,7 +100,8 @@ async fn return_by_snapshot(cluster: &mut TestCluster, node: usize) {
     let others = cluster.others(node);
     let snapshots =
         |cluster: &TestCluster, node: usize| files(&cluster.nodes[node].dir.join("raft/snapshots"));
-    let (mut before, mut marker) = (Vec::new(), String::new());
+    let mut before = Vec::new();
+    let mut marker = String::new();
     for entry in 0.. {
         assert!(entry < MOST_ENTRIES, "no snapshot was made");
         if entry == KEPT_ENTRIES {
@@ -233,10 +237,8 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     await_outdated(&cluster, standby).await;
 
     // As if the running daemon were of a later release.
-    let (raft, running) = (
-        cluster.nodes[standby].dir.join("raft"),
-        outdated(&cluster.nodes[standby]),
-    );
+    let raft = cluster.nodes[standby].dir.join("raft");
+    let running = outdated(&cluster.nodes[standby]);
     let set_format = |format: u32| {
         let mut ledger: serde_json::Value =
             serde_json::from_slice(&std::fs::read(raft.join("node.json")).unwrap()).unwrap();

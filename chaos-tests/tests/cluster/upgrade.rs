@@ -102,7 +102,8 @@ async fn start_unchecked(cluster: &TestCluster, operator: &Operator, fields: &st
 
 /// Has the operator's file in this directory include others, as Debian's does.
 fn include_settings(dir: &std::path::Path, more: &str) {
-    let (base, included) = (dir.join("postgresql.base.conf"), dir.join("conf.d"));
+    let base = dir.join("postgresql.base.conf");
+    let included = dir.join("conf.d");
     std::fs::create_dir(&included).unwrap();
     chown_to_postgres(&included);
     std::fs::write(included.join("memory.conf"), "work_mem = 7MB\n").unwrap();

@@ -107,7 +107,8 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
     };
     let primary = cluster.await_converged(RETURN_S).await;
     let server = Server::of(&cluster, primary, new);
-    let (shop, file) = (server.with("dbname=shop"), cluster.dir().join("schema.sql"));
+    let shop = server.with("dbname=shop");
+    let file = cluster.dir().join("schema.sql");
     std::fs::write(&file, include_str!("upgrade_schema.sql")).unwrap();
     let variables = [
         format!("-vtenants={TENANTS}"),

@@ -261,7 +261,8 @@ async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_count_in_electi
     await_log(&cluster, damaged, "its WAL is damaged or incomplete").await;
 
     // Only the damaged standby has acknowledged the last commits, and the primary is lost.
-    let (damaged, behind) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let damaged = cluster.others(primary)[0];
+    let behind = cluster.others(primary)[1];
     let counted = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
     let both_count = async || sql(&cluster, primary, counted).await == "2";
     cluster.until("both standbys count", RETURN_S, both_count).await;
@@ -316,7 +317,8 @@ async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_primary() {
     let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
-    let (emptied, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let emptied = cluster.others(primary)[0];
+    let intact = cluster.others(primary)[1];
     cluster.nodes[emptied].kill_all();
     for file in std::fs::read_dir(cluster.nodes[emptied].data_dir().join("pg_wal")).unwrap() {
         let _ = std::fs::remove_file(file.unwrap().path());

@@ -145,7 +145,8 @@ fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced()
     in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {
         testbed.start().await.unwrap();
         let (primary, _) = testbed.cluster.await_separate_raft_leader(HEALTH_S).await;
-        let (cluster, standbys) = (&testbed.cluster, testbed.cluster.others(primary));
+        let cluster = &testbed.cluster;
+        let standbys = testbed.cluster.others(primary);
         let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
         let directions: Vec<_> = standbys.iter().flat_map(links).collect();
         testbed.network.cut("primary", &directions).unwrap();
@@ -207,7 +208,8 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
     let cluster = &testbed.cluster;
     cluster
         .until("another leader or another primary", FAILOVER_S, async || {
-            let (leads, serves) = (cluster.raft_leader().await, cluster.primary().await);
+            let leads = cluster.raft_leader().await;
+            let serves = cluster.primary().await;
             leads.is_some_and(|node| node != leader) || serves.is_some_and(|node| node != primary)
         })
         .await;

@@ -107,7 +107,8 @@ fn victim(line: &str) -> i32 {
 /// Waits until one node is primary and both others stream; returns the primary.
 async fn await_converged(ip: Ipv4Addr) -> u16 {
     let probe = async || {
-        let (mut primary, mut streaming) = (None, 0);
+        let mut primary = None;
+        let mut streaming = 0;
         for node in 0..3 {
             if matches!(rest::get(ip, FIRST_REST + node, "/primary").await, Some((200, _))) {
                 primary = Some(node);

@@ -429,7 +429,8 @@ impl Worker {
     fn clean(&mut self) {
         for database in [&self.direct, &self.proxied] {
             let mut admin = self.admin(database);
-            let (user, local) = (&self.user, !self.has_effects);
+            let user = &self.user;
+            let local = !self.has_effects;
             let name = if local { "statement_timeout" } else { "app.tenant" };
             let created = admin.query(&format!(
                 "DROP SCHEMA IF EXISTS mine CASCADE; CREATE SCHEMA mine AUTHORIZATION {user}; SET ROLE {user}; \
@@ -476,7 +477,9 @@ impl Worker {
         let proxy = (self.at[0], self.port);
         let mut direct = Session::open((self.at[0], POSTGRES_PORT), &self.user, &self.direct);
         let mut proxied = Session::open(proxy, &self.user, &self.proxied);
-        let (mut history, mut moved, mut fresh) = (History(format!("SEED={seed}\n")), false, true);
+        let mut history = History(format!("SEED={seed}\n"));
+        let mut moved = false;
+        let mut fresh = true;
         let mut is_lost = false;
         let shows = std::env::var_os("SEED").is_some();
         for step in stream(seed) {
@@ -494,7 +497,8 @@ impl Worker {
                 }
                 Step::Role(setting) => {
                     self.clean = false;
-                    let (user, database) = (&self.user, &self.proxied);
+                    let user = &self.user;
+                    let database = &self.proxied;
                     self.admin("postgres")
                         .query(&format!("ALTER ROLE {user} IN DATABASE {database} SET {setting}"));
                     continue;
@@ -502,7 +506,8 @@ impl Worker {
                 Step::Move { planned } if direct.status == b'I' => {
                     self.change_primary(*planned);
                     tally.moves.fetch_add(1, Ordering::Relaxed);
-                    (moved, is_lost) = (true, is_lost || !planned);
+                    moved = true;
+                    is_lost = is_lost || !planned;
                     fresh = false;
                     continue;
                 }
@@ -591,7 +596,8 @@ impl Server {
 
     /// Creates a role and its two databases, and starts a proxy.
     fn worker(&self, worker: u64) -> Worker {
-        let (at, place) = (self.at, self.dir.path().join(format!("proxy-{worker}")));
+        let at = self.at;
+        let place = self.dir.path().join(format!("proxy-{worker}"));
         std::fs::create_dir(&place).unwrap();
         let [user, direct, proxied] = ["user", "direct", "proxied"].map(|what| format!("{what}_{worker}"));
         let mut admin = Session::open((at[0], POSTGRES_PORT), "postgres", "postgres");
@@ -637,10 +643,13 @@ fn seeds() -> (u64, u64) {
 #[test]
 fn a_moved_session_returns_the_same_results_as_a_direct_session() {
     let (server, (first, count)) = (Server::start(), seeds());
-    let (next, tally) = (AtomicU64::new(first), Tally::default());
+    let next = AtomicU64::new(first);
+    let tally = Tally::default();
     std::thread::scope(|scope| {
         for worker in 0..WORKERS {
-            let (next, tally, mut worker) = (&next, &tally, server.worker(worker));
+            let next = &next;
+            let tally = &tally;
+            let mut worker = server.worker(worker);
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -653,7 +662,8 @@ fn a_moved_session_returns_the_same_results_as_a_direct_session() {
         }
     });
     drop(server);
-    let (moves, reasons) = (tally.moves.into_inner(), tally.ended.into_inner().unwrap());
+    let moves = tally.moves.into_inner();
+    let reasons = tally.ended.into_inner().unwrap();
     reasons
         .iter()
         .for_each(|(why, count)| println!("{count:6} {why}"));

@@ -6,7 +6,8 @@ use matriarch_chaos::{Options, PinnedWriter, TestCluster, Writer, oracle, plain,
 /// An unmanaged primary and standby, in the directories of two nodes.
 async fn unmanaged_pair() -> TestCluster {
     let cluster = TestCluster::new(2, Options::default());
-    let (primary, standby) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let primary = &cluster.nodes[0];
+    let standby = &cluster.nodes[1];
     plain::initdb(&primary.data_dir());
     let hba = "local all all trust\nhost all all 127.0.0.0/8 trust\nhost replication all 127.0.0.0/8 trust\n";
     std::fs::write(primary.data_dir().join("pg_hba.conf"), hba).unwrap();

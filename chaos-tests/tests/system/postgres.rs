@@ -40,7 +40,8 @@ fn login(name: &str, password: &str) -> Login {
 
 impl Node {
     fn new(dir: &Path, name: &str) -> Self {
-        let (addresses, port) = (Addresses::take(1), POSTGRES_PORT);
+        let addresses = Addresses::take(1);
+        let port = POSTGRES_PORT;
         let host = addresses.ip(0).to_string();
         let setup = Setup {
             data_dir: dir.join(name),

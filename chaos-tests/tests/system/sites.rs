@@ -26,12 +26,13 @@ fn at_sites(sites: &'static [&'static str], round_trip_ms: u64, work: impl Async
         Some(Tool::Nft),
         async |testbed| {
             // A witness cannot run a proxy.
-            testbed
-                .cluster
-                .edit_files(|text| match text.contains("\npostgresql:") {
-                    true => text.to_owned(),
-                    false => text.replace("proxy: {}\n", ""),
-                });
+            testbed.cluster.edit_files(|text| {
+                if text.contains("\npostgresql:") {
+                    text.to_owned()
+                } else {
+                    text.replace("proxy: {}\n", "")
+                }
+            });
             testbed.start().await.unwrap();
             work(testbed).await;
         },
@@ -75,7 +76,8 @@ async fn await_redundancy(cluster: &TestCluster) -> usize {
     };
     await_status(cluster, 0, "every site may be lost", is_redundant).await;
     let probe = async || {
-        let (primary, leader) = (cluster.primary().await?, cluster.raft_leader().await?);
+        let primary = cluster.primary().await?;
+        let leader = cluster.raft_leader().await?;
         (sites[leader] != sites[primary] && cluster.options.witness.is_none_or(|witness| witness == leader))
             .then_some(primary)
     };
@@ -123,10 +125,8 @@ fn the_defaults_work_at_150_ms_with_packet_loss() {
             })
             .collect();
         testbed.network.cut("lossy", &lossy).unwrap();
-        let (writer, epoch) = (
-            Writer::start(&testbed.cluster),
-            testbed.cluster.nodes[primary].rest.explain("/epoch").await,
-        );
+        let writer = Writer::start(&testbed.cluster);
+        let epoch = testbed.cluster.nodes[primary].rest.explain("/epoch").await;
         writer.await_writes(&testbed.cluster, 150, 2 * STARTUP_S).await;
         assert_eq!(testbed.cluster.nodes[primary].rest.explain("/epoch").await, epoch);
         let health = await_status(&testbed.cluster, primary, "it is healthy", |health| {
@@ -154,7 +154,8 @@ fn the_defaults_work_at_150_ms_with_packet_loss() {
 fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
     at_sites(TWO_AND_WITNESS, 30, async |testbed| {
         let first = await_redundancy(&testbed.cluster).await;
-        let (neighbor, remote) = (first ^ 1, first ^ 2);
+        let neighbor = first ^ 1;
+        let remote = first ^ 2;
         writer::prepare(&testbed.cluster).await;
         readers_stay_at_their_site(&testbed.cluster, first, neighbor).await;
 
@@ -206,9 +207,8 @@ fn two_data_sites_and_a_witness_survive_the_loss_of_a_site() {
             .assert_nothing_lost();
 
         strict_mode_waits_for_the_other_site(testbed, remote).await;
-        let (cluster, body) = (&testbed.cluster, |node: usize| {
-            format!(r#"{{"name": "node{}"}}"#, node + 1)
-        });
+        let cluster = &testbed.cluster;
+        let body = |node: usize| format!(r#"{{"name": "node{}"}}"#, node + 1);
         assert_eq!(
             cluster.nodes[4]
                 .rest

@@ -39,7 +39,8 @@ pub(crate) fn draw(rows: &[Row]) -> String {
         .flat_map(|load| load.pauses.iter().chain(&load.floor));
     let longest = all.copied().fold(0.0, f64::max);
     let x = |seconds: f64| (LEFT + seconds / longest * WIDTH).round();
-    let (mut body, mut top) = (String::new(), 60.0);
+    let mut body = String::new();
+    let mut top = 60.0;
     for (at, (name, color)) in [LEFT, LEFT + 60.0].into_iter().zip(LOADS) {
         let _ = writeln!(
             body,

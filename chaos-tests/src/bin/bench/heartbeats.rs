@@ -33,7 +33,8 @@ impl Heartbeats {
     pub(crate) fn begin() -> io::Result<Heartbeats> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let over = Arc::new(AtomicBool::new(false));
-        let (mut peers, mut followers) = (Vec::new(), Vec::new());
+        let mut peers = Vec::new();
+        let mut followers = Vec::new();
         for _ in 0..2 {
             peers.push(TcpStream::connect(listener.local_addr()?)?);
             let (peer, _) = listener.accept()?;

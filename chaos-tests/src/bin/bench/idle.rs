@@ -77,7 +77,8 @@ struct Sample {
 }
 
 async fn sample(cluster: &TestCluster) -> Vec<Sample> {
-    let (primary, leader) = (cluster.primary().await, cluster.raft_leader().await);
+    let primary = cluster.primary().await;
+    let leader = cluster.raft_leader().await;
     let mut samples = Vec::new();
     for (i, node) in cluster.nodes.iter().enumerate() {
         let mut roles = String::new();

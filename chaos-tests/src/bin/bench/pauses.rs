@@ -65,7 +65,9 @@ async fn connect(hosts: &[Ipv4Addr], port: u16) -> Option<Client> {
 
 /// The longest time between two commits of a client that reconnects at once, in seconds, and the number of its commits.
 async fn pause(hosts: &[Ipv4Addr], port: u16, event: impl Future<Output = ()>) -> (f64, usize) {
-    let (last, longest, commits) = (Cell::new(None), Cell::new(0), Cell::new(0));
+    let last = Cell::new(None);
+    let longest = Cell::new(0);
+    let commits = Cell::new(0);
     let write = async {
         loop {
             let client = connect(hosts, port).await;
@@ -167,7 +169,8 @@ fn remove_lock(node: &Node) {
 
 /// Starts a server without its daemon.
 fn start_plain(node: &Node, primary: &Node) {
-    let (data, signal) = (node.data_dir(), node.data_dir().join("standby.signal"));
+    let data = node.data_dir();
+    let signal = node.data_dir().join("standby.signal");
     follow(node, primary);
     std::fs::write(&signal, "").expect("the signal file is written");
     if node.name == primary.name {
@@ -246,7 +249,8 @@ async fn load(
 async fn trial(cluster: &mut TestCluster, event: Event, is_loaded: bool) -> f64 {
     cluster.await_converged(HEAL_S).await;
     let (from, _) = cluster.await_separate_raft_leader(HEAL_S).await;
-    let (old, others) = (&cluster.nodes[from], cluster.others(from));
+    let old = &cluster.nodes[from];
+    let others = cluster.others(from);
     old.postgres
         .sql("DELETE FROM probe")
         .await
@@ -437,7 +441,8 @@ fn cut_off(trials: usize, mode: &str, is_lost: bool) -> Vec<f64> {
     let mut pauses = Vec::new();
     in_testbed(options(mode), "the partition", Some(Tool::Nft), async |testbed| {
         testbed.start().await.expect("a cluster");
-        let (cluster, network) = (&testbed.cluster, &testbed.network);
+        let cluster = &testbed.cluster;
+        let network = &testbed.network;
         for _ in 0..trials {
             cluster.await_converged(HEAL_S).await;
             let (from, _) = cluster.await_separate_raft_leader(HEAL_S).await;

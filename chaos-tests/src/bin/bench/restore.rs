@@ -141,7 +141,8 @@ pub(crate) async fn measure(trials: usize, scale: u32) -> String {
 
 /// Seconds from the start of `pgbackrest restore` until the server has replayed the archive.
 fn restore_plainly(cluster: &TestCluster) -> f64 {
-    let (dir, started) = (cluster.dir().join("plain"), boot_ns());
+    let dir = cluster.dir().join("plain");
+    let started = boot_ns();
     plain::restore(&cluster.nodes[0], &dir, &[]);
     let took = seconds(boot_ns() - started);
     plain::stop(&dir);

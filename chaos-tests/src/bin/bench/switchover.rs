@@ -187,7 +187,8 @@ pub(super) async fn under_load(
         .collect();
     tokio::time::sleep(SETTLE).await;
     let moved = moved(cluster).await;
-    let (requested, started) = (wall_ms() * 1_000, boot_ns());
+    let requested = wall_ms() * 1_000;
+    let started = boot_ns();
     request().await;
     let left_s = RUN_S as f64 - SETTLE.as_secs_f64() - seconds(boot_ns() - started);
     assert!(
@@ -214,7 +215,8 @@ pub(super) async fn under_load(
     let longest =
         |done: &mut dyn Iterator<Item = &(u64, u64)>| done.map(|(_, took)| *took).max().unwrap_or(0);
     let since = |at: &u64| all.partition_point(|(done, _)| done < at);
-    let (warm, split) = (since(&(requested - WARM_US)), since(&requested));
+    let warm = since(&(requested - WARM_US));
+    let split = since(&requested);
     row.before_s.push(micros(longest(&mut all[warm..split].iter())));
     row.longest_s.push(micros(longest(&mut all[split..].iter())));
     let pause = all[split.saturating_sub(1)..]

@@ -88,7 +88,8 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
          |---|---|---|---|---|---|\n"
     );
     for clients in [4, 50] {
-        let (mut cutover, mut rollback) = (Row::default(), Row::default());
+        let mut cutover = Row::default();
+        let mut rollback = Row::default();
         let before: usize = rows(&cluster).await;
         for trial in 1..=trials {
             for (words, row) in [
@@ -177,7 +178,8 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     let dir = cluster.dir().join("in-place");
     std::fs::create_dir(&dir).expect("a directory");
     matriarch_chaos::cluster::chown_to_postgres(&dir);
-    let (old, new) = (dir.join("old"), dir.join("new"));
+    let old = dir.join("old");
+    let new = dir.join("new");
     let port = matriarch_chaos::addresses::POSTGRES_PORT.to_string();
     let text = |path: &Path| path.display().to_string();
     plain::run(
@@ -227,7 +229,8 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     plain::start(&old, "");
     let started = boot_ns();
     plain::stop(&old);
-    let (old_bin, new_dir) = (text(&bin), text(&new_bin));
+    let old_bin = text(&bin);
+    let new_dir = text(&new_bin);
     let options = [
         "-b",
         &old_bin,

@@ -50,7 +50,8 @@ struct Finished {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> io::Result<ExitCode> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
     // Dropping the jobs ends their processes.
     tokio::select! {
@@ -123,7 +124,8 @@ async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
                 println!("{}", result.output);
             }
             if result.outcome != Outcome::Passed || result.time >= SHOWN {
-                let (label, seconds) = (result.outcome.label(), result.time.as_secs());
+                let label = result.outcome.label();
+                let seconds = result.time.as_secs();
                 println!(
                     "[{:3}/{total}] {label:9} {seconds:3} s  {}",
                     results.len() + 1,

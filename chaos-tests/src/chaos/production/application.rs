@@ -260,7 +260,8 @@ async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Jo
             let sent = boot_ns();
             let row = (writer, sent);
             journal.lock().unwrap().pending.insert(row);
-            let (client, journal) = (Arc::clone(&client), Arc::clone(&journal));
+            let client = Arc::clone(&client);
+            let journal = Arc::clone(&journal);
             let statement = tokio::spawn(async move {
                 let sql = format!("INSERT INTO judge SELECT {writer}, {sent} FROM pg_sleep({sleep_s})");
                 let is_committed = client.batch_execute(&sql).await.is_ok();
@@ -294,7 +295,8 @@ mod tests {
             end: end * S,
             is_planned,
         };
-        let (switchover, crash) = (span(20, 22, true), span(18, 25, false));
+        let switchover = span(20, 22, true);
+        let crash = span(18, 25, false);
         assert!(must_return(false, 20 * S, &[switchover]));
         assert!(must_return(false, 20 * S, &[switchover, span(30, 35, false)]));
         assert!(!must_return(false, 20 * S, &[switchover, crash]));

@@ -134,7 +134,8 @@ impl Archive {
 
     /// Every archived WAL segment and history file, sorted by name.
     pub fn files(&self) -> Result<Vec<PathBuf>, Error> {
-        let (mut files, mut dirs) = (Vec::new(), vec![self.dir.join("repository/archive/main")]);
+        let mut files = Vec::new();
+        let mut dirs = vec![self.dir.join("repository/archive/main")];
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(dir)? {
                 let entry = entry?;

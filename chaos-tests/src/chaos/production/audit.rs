@@ -180,7 +180,8 @@ impl Audit<'_> {
         let present = read_keys(server, database).await?;
         let missing: Vec<&String> = expected.iter().filter(|key| !present.contains(*key)).collect();
         Ok(missing.first().map(|first| {
-            let (missing, all) = (missing.len(), expected.len());
+            let missing = missing.len();
+            let all = expected.len();
             format!("{missing} of {all} acknowledged rows are missing, such as {first}")
         }))
     }
@@ -196,7 +197,8 @@ impl Audit<'_> {
         let idle = primary
             .until("the archiver", self.timeout, "postgres", is_idle)
             .await;
-        let (archive, dir) = (&self.production.archive, self.production.dir.join("restore"));
+        let archive = &self.production.archive;
+        let dir = self.production.dir.join("restore");
         let started = boot_ns();
         let mut findings = loop {
             let before = archive.files().ok();
@@ -222,7 +224,8 @@ impl Audit<'_> {
 
     async fn check_restore(&self, dir: &Path) -> Result<Vec<Finding>, Error> {
         self.production.archive.restore(dir)?;
-        let (server, data) = (Server::local("the restore", POSTGRES_PORT + 2), dir.join("data"));
+        let server = Server::local("the restore", POSTGRES_PORT + 2);
+        let data = dir.join("data");
         let ident = format!("ident_file={}/pg_ident.conf", data.display());
         // See "Cutover" in docs/upgrade.md.
         let is_upgraded =
@@ -232,7 +235,8 @@ impl Audit<'_> {
             &data,
             &["ssl=off", "synchronous_standby_names=", &ident, &hot_standby],
         )?;
-        let (path, pg_ctl) = (data.display().to_string(), pg_ctl(&data)?);
+        let path = data.display().to_string();
+        let pg_ctl = pg_ctl(&data)?;
         let is_open = poll("the end of recovery", REPLAY, async || {
             if matches!(
                 server.holds("postgres", "NOT pg_is_in_recovery()").await,

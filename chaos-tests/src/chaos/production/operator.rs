@@ -136,7 +136,8 @@ impl Terminal {
 
     /// Runs `matriarch` with these space-separated arguments, and returns its standard output.
     pub async fn run(&self, command: &str) -> Result<String, Error> {
-        let (terminal, words) = (self.clone(), command.to_owned());
+        let terminal = self.clone();
+        let words = command.to_owned();
         let finished = tokio::task::spawn_blocking(move || {
             let mut process = std::process::Command::new("timeout");
             process
@@ -191,7 +192,9 @@ impl Operator {
         let (stop, mut stopped) = oneshot::channel();
         let own_turn = Arc::clone(&turn);
         let task = tokio::spawn(async move {
-            let (mut rng, mut remaining, mut executed) = (Rng::new(!seed), Vec::new(), Vec::new());
+            let mut rng = Rng::new(!seed);
+            let mut remaining = Vec::new();
+            let mut executed = Vec::new();
             while !actions.is_empty() {
                 tokio::select! {
                     biased;

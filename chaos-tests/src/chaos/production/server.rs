@@ -48,7 +48,8 @@ impl Server {
 
     /// Starts a local server in `data_dir`, with more `name=value` settings. Its log is `data_dir.log`.
     pub fn start(&self, data_dir: &Path, settings: &[&str]) -> Result<(), Error> {
-        let (hba, log) = (data_dir.with_extension("hba"), data_dir.with_extension("log"));
+        let hba = data_dir.with_extension("hba");
+        let log = data_dir.with_extension("log");
         std::fs::write(&hba, "host all postgres 127.0.0.1/32 trust\n")?;
         let mut options = format!(
             "-p {} -c listen_addresses={} -c unix_socket_directories= -c hba_file={} -c fsync=off -c shared_buffers=16MB",

@@ -64,7 +64,9 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
     for (writer, server) in servers.concat().into_iter().enumerate() {
         writers.spawn(write(writer, server, rows.clone()));
     }
-    let (mut rng, mut expected, mut last) = (Rng::new(seed), Acknowledged::default(), boot_ns());
+    let mut rng = Rng::new(seed);
+    let mut expected = Acknowledged::default();
+    let mut last = boot_ns();
     for round in 0..count.next_multiple_of(2) {
         let (from, to, (fault, hits_next)) = (round % 2, 1 - round % 2, FAULTS[round % FAULTS.len()]);
         let leaders = await_leaders(&servers[from], &servers[to]).await?;
@@ -88,11 +90,9 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
             "site switch --force --to {}",
             node_file(node(testbed, to * NODES)).display()
         );
-        let (terminal, delay_ms, hold_ms) = (
-            rng.pick(&terminals[from]),
-            rng.between(0, 2_000),
-            rng.between(1_000, 8_000),
-        );
+        let terminal = rng.pick(&terminals[from]);
+        let delay_ms = rng.between(0, 2_000);
+        let hold_ms = rng.between(1_000, 8_000);
         let disturb = async {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             inject(testbed, fault, victim, Duration::from_millis(hold_ms)).await
@@ -107,7 +107,8 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
         let mut pause = 0;
         while let Ok((writer, seq, at)) = acknowledged.try_recv() {
             expected.add_row(subscriber::DATABASE, writer, seq);
-            (pause, last) = (pause.max(u64::saturating_sub(at, last)), at);
+            pause = pause.max(u64::saturating_sub(at, last));
+            last = at;
         }
         eprintln!(
             "switch {}: {fault:?} at node {victim} after {delay_ms} ms for {hold_ms} ms; no commit for {:.1} s",

@@ -85,7 +85,8 @@ impl StandbySite {
             "pg_last_wal_replay_lsn() >= '{}' AND EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')",
             position.concat()
         );
-        let (mut started, mut is_rebuilt) = (boot_ns(), false);
+        let mut started = boot_ns();
+        let mut is_rebuilt = false;
         loop {
             self.supervise();
             let mut behind = Vec::new();
@@ -104,7 +105,8 @@ impl StandbySite {
                     let command = format!("reinit {STANDBY_SCOPE} {} --force", node.name);
                     self.terminals[leader].run(&command).await?;
                     self.rebuilds += 1;
-                    (started, is_rebuilt) = (boot_ns(), true);
+                    started = boot_ns();
+                    is_rebuilt = true;
                 }
             }
             if Duration::from_nanos(boot_ns() - started) > timeout {

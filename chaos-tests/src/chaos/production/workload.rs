@@ -33,7 +33,8 @@ pub struct Finished {
 impl Workload {
     /// Starts both.
     pub fn start(production: &Production, plan: &Plan) -> Self {
-        let (terminals, actions) = (production.terminals.clone(), plan.actions.clone());
+        let terminals = production.terminals.clone();
+        let actions = plan.actions.clone();
         Self {
             application: Application::start(&production.tls),
             operator: Some(Operator::start(

@@ -254,7 +254,8 @@ pub(crate) fn memory_kb(pid: i32, key: &str) -> u64 {
 
 /// The resident heap and stacks of a process. `RssAnon` also counts relocated data, which grows with the size of a debug build.
 pub(crate) fn allocated_kb(pid: i32) -> u64 {
-    let (mut is_file, mut total) = (false, 0);
+    let mut is_file = false;
+    let mut total = 0;
     for line in std::fs::read_to_string(format!("/proc/{pid}/smaps"))
         .unwrap()
         .lines()

@@ -52,7 +52,8 @@ impl Drop for Load {
 
 /// The wall time of the last transaction that any client saw committed, from pgbench's own logs, and how many there were.
 fn last_commit_us(dir: &Path) -> (i64, usize) {
-    let (mut last, mut count) = (0, 0);
+    let mut last = 0;
+    let mut count = 0;
     for entry in std::fs::read_dir(dir).unwrap().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with("load.") {
@@ -107,9 +108,12 @@ async fn the_last_commit_with_a_hundred_connections_precedes_the_deadline() {
             .unwrap()
             .success()
     );
-    let (clients, prefix) = (CLIENTS.to_string(), "--log-prefix=load");
+    let clients = CLIENTS.to_string();
+    let prefix = "--log-prefix=load";
     let args = ["-n", "-N", "-j", "2", "-T", "600", "-l", prefix, "-c", &clients];
-    let (mut commits, mut reaped, mut counts) = (Vec::new(), Vec::new(), 0);
+    let mut commits = Vec::new();
+    let mut reaped = Vec::new();
+    let mut counts = 0;
     for epoch in 1..=fences {
         let mut load = Load(pgbench(&fixture, &args).spawn().unwrap());
         let watcher = fixture.client().await;

@@ -491,10 +491,8 @@ async fn the_guard_does_not_stop_a_released_postgresql() {
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     client.query_one("select 1", &[]).await.unwrap();
 
-    let (data, home) = (
-        fixture.data().display().to_string(),
-        fixture.home.path().display(),
-    );
+    let data = fixture.data().display().to_string();
+    let home = fixture.home.path().display();
     let options = format!("-c listen_addresses= -c unix_socket_directories={home}");
     run("pg_ctl", &["-D", &data, "-w", "-m", "fast", "stop"]);
     run(
@@ -513,7 +511,9 @@ async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
     let (_, _client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(3000)).unwrap();
     let guard_pid = guard.pid().unwrap();
-    let (beats, cpu, since) = (guard.heartbeat(), cpu_ms(guard_pid), clock::now());
+    let beats = guard.heartbeat();
+    let cpu = cpu_ms(guard_pid);
+    let since = clock::now();
     eventually("ten turns", || guard.heartbeat() >= beats + 10).await;
     let wall = clock::now().since(since);
     let used = cpu_ms(guard_pid) - cpu;

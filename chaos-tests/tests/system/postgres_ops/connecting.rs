@@ -19,7 +19,8 @@ async fn connecting(site: &Site) -> (Server, TcpListener, TcpStream) {
         .unwrap();
     let mut conf = standby.conf(Some(&primary));
     let upstream = conf.upstream.as_mut().unwrap();
-    (upstream.host, upstream.port) = (silent.listen_addresses, silent.port);
+    upstream.host = silent.listen_addresses;
+    upstream.port = silent.port;
     standby.postgres.conf().write(&conf).await.unwrap();
     standby.postgres.data().set_standby_signal(true).unwrap();
     standby.start().await;

@@ -156,7 +156,8 @@ async fn is_archived_before_a_rewind(corrupt: impl Fn(&Path)) -> bool {
     std::fs::create_dir(&archive).unwrap();
     chown_to_postgres(&archive);
     let (old, new) = diverged(&site).await;
-    let (log, name) = (old.data_dir().join("pg_wal"), "000000010000000000000001");
+    let log = old.data_dir().join("pg_wal");
+    let name = "000000010000000000000001";
     std::fs::write(log.join(format!("archive_status/{name}.ready")), "").unwrap();
     corrupt(&log.join(name));
     let mut conf = old.conf(None);
@@ -197,7 +198,8 @@ async fn an_interrupted_rewind_leaves_no_startable_data_directory() {
     // Enough to read that pg_rewind is observed running.
     let much = "INSERT INTO rows SELECT generate_series(10001, 400000)";
     let (mut old, new) = diverged_by(&site, &[much]).await;
-    let (postgres, from) = (old.postgres.clone(), new.endpoint());
+    let postgres = old.postgres.clone();
+    let from = new.endpoint();
     abandon(&site, "pg_rewind", async move { postgres.rewind(&from).await }).await;
     let dir = old.data_dir().to_owned();
     let inside = dir.with_file_name("data0.rewinding");
@@ -264,7 +266,8 @@ async fn an_interrupted_base_backup_is_retried_cleanly() {
     // Slow enough to be observed running.
     let mut slow = standby.setup.clone();
     slow.basebackup_options = vec!["--max-rate=10M".to_owned()];
-    let (postgres, from) = (Postgres::new(slow).unwrap(), primary.endpoint());
+    let postgres = Postgres::new(slow).unwrap();
+    let from = primary.endpoint();
     let (progress, _) = tokio::sync::watch::channel(None);
     abandon(&site, "pg_basebackup", async move {
         postgres.new_data().base_backup(&from, &[], progress).await
@@ -317,7 +320,9 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
         chown_to_postgres(&dir);
         dir
     };
-    let (fast, mine, disk) = (place("fast0"), place("fast1"), place("disk1"));
+    let fast = place("fast0");
+    let mine = place("fast1");
+    let disk = place("disk1");
     let wal = site.path().join("wal1");
     let mut primary = site.server(0);
     let waldir = format!("--waldir={}", site.path().join("wal0").display());
@@ -429,7 +434,8 @@ fn interrupt_every_rename(dir: &Path, step: impl Fn() -> bool) {
 async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
     let site = Site::new();
     let mut server = site.primary(0).await;
-    let (space, data) = (site.path().join("space"), server.data_dir().to_owned());
+    let space = site.path().join("space");
+    let data = server.data_dir().to_owned();
     std::fs::create_dir(&space).unwrap();
     chown_to_postgres(&space);
     server

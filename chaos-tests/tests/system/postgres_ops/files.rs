@@ -153,7 +153,8 @@ fn bin_dir_must_contain_all_required_binaries() {
 
 #[tokio::test]
 async fn an_untested_version_must_pass_the_self_test() {
-    let (site, real) = (Site::new(), matriarch_chaos::plain::bin_dir());
+    let site = Site::new();
+    let real = matriarch_chaos::plain::bin_dir();
     // Each case puts a shell command in front of one program.
     let cases = [
         ("", "", None),
@@ -239,7 +240,8 @@ fn binaries_run_as_the_data_directory_owner() {
 async fn inspect_classifies_the_data_directory() {
     let site = Site::new();
     let server = site.server(0);
-    let (postgres, dir) = (&server.postgres, server.data_dir());
+    let postgres = &server.postgres;
+    let dir = server.data_dir();
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Absent);
     std::fs::create_dir(dir).unwrap();
     matriarch_chaos::cluster::chown_to_postgres(dir);
@@ -268,7 +270,8 @@ async fn files_are_created_with_the_data_directory_owner_atomically() {
     server.postgres.new_data().initdb(&[]).await.unwrap();
     let owner = std::fs::metadata(server.data_dir()).unwrap().uid();
     let path = server.data_dir().join("standby.signal");
-    let (done, seen) = (AtomicBool::new(false), AtomicU64::new(0));
+    let done = AtomicBool::new(false);
+    let seen = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
@@ -279,7 +282,8 @@ async fn files_are_created_with_the_data_directory_owner_atomically() {
             }
         });
         // It has to be looked at while it comes and goes, and a busy machine may let the watcher wait.
-        let (mut rounds, end) = (0, boot_ns() + 20_000_000_000);
+        let mut rounds = 0;
+        let end = boot_ns() + 20_000_000_000;
         while rounds < 200 || seen.load(Ordering::Relaxed) == 0 && boot_ns() < end {
             server.postgres.data().set_standby_signal(true).unwrap();
             server.postgres.data().set_standby_signal(false).unwrap();

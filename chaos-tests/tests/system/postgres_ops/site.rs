@@ -334,7 +334,9 @@ pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (f64, T) {
 /// Median of some measurements, shown.
 pub(crate) fn show(what: &str, mut ms: Vec<f64>) -> f64 {
     ms.sort_by(f64::total_cmp);
-    let (low, median, high) = (ms[0], ms[ms.len() / 2], ms[ms.len() - 1]);
+    let low = ms[0];
+    let median = ms[ms.len() / 2];
+    let high = ms[ms.len() - 1];
     println!(
         "{what}: median {median:.2} ms ({low:.2} to {high:.2}), n = {}",
         ms.len()

@@ -232,7 +232,8 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let standby = site.standby(1, &primary).await;
-    let (next, session) = (MemberName::from("Node-1"), primary.session.clone());
+    let next = MemberName::from("Node-1");
+    let session = primary.session.clone();
     until("its stream", 20, async || {
         session.await_stream(&next).await.is_ok()
     })
@@ -274,7 +275,8 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
         );
         let since: String = client.query_one("SELECT now()::text", &[]).await.unwrap().get(0);
         let has_looked = format!("{ours} AND state = 'idle' AND query_start > '{since}'");
-        let (session, next) = (session.clone(), next.clone());
+        let session = session.clone();
+        let next = next.clone();
         let waiting = tokio::spawn(async move { session.await_stream(&next).await });
         until("an unsuccessful check", 10, async || {
             waiting.is_finished() || count(&has_looked).await == 1
@@ -354,7 +356,8 @@ async fn slots_are_created_advanced_and_dropped() {
 async fn fail_over(times: &mut [Vec<f64>; 3]) {
     let site = Site::new();
     let mut old = site.primary(0).await;
-    let (new, other) = (site.standby(1, &old).await, site.standby(2, &old).await);
+    let new = site.standby(1, &old).await;
+    let other = site.standby(2, &old).await;
     old.sql("CREATE TABLE rows (i int); INSERT INTO rows VALUES (1)")
         .await;
     let target = old.probed().await.location;

@@ -14,7 +14,8 @@ async fn an_unreadable_segment_or_history_file_does_not_shorten_the_wal() {
     server.sql("INSERT INTO t VALUES (1)").await;
     let last = server.probed().await.location.unwrap();
     server.kill();
-    let (wal, dir) = (server.postgres.wal(), server.data_dir().join("pg_wal"));
+    let wal = server.postgres.wal();
+    let dir = server.data_dir().join("pg_wal");
     let end = wal.end(None).await.unwrap().unwrap();
     assert!(end.lsn >= last);
 

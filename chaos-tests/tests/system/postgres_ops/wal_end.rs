@@ -147,7 +147,8 @@ async fn the_wal_end_of_a_killed_primary_matches_its_caught_up_standby() {
     let mut last = None;
     until("both are level", 20, async || {
         let all_written = count(unwritten).await == 0;
-        let (here, there) = (primary.probed().await.location, standby.probed().await.received);
+        let here = primary.probed().await.location;
+        let there = standby.probed().await.received;
         let level = all_written && here == there && here == last;
         last = here;
         level

@@ -34,7 +34,8 @@ struct Writers {
 
 impl Writers {
     fn start(config: &Config) -> Self {
-        let (seen, stop) = (Arc::<Mutex<Activity>>::default(), Arc::<AtomicBool>::default());
+        let seen = Arc::<Mutex<Activity>>::default();
+        let stop = Arc::<AtomicBool>::default();
         let tasks = (0..CLIENTS).map(|_| tokio::spawn(write(config.clone(), seen.clone(), stop.clone())));
         let tasks = tasks.collect();
         Self { seen, stop, tasks }

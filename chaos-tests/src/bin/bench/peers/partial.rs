@@ -28,7 +28,8 @@ const FAULTS: [(Fault, u64); 5] = [
 /// Measures both systems, and returns the table.
 pub(crate) fn measure(trials: usize) -> Result<String, Error> {
     let programs = patroni::fetch()?;
-    let (theirs, ours) = (column(Some(&programs), trials)?, column(None, trials)?);
+    let theirs = column(Some(&programs), trials)?;
+    let ours = column(None, trials)?;
     let mut text = format!(
         "`make bench-partial` (quorum commit, {trials} trials): longest time without a commit in a new session, s\n\n\
          | fault | lasts at most, s | Patroni + etcd, minimum settings | Matriarch |\n|---|---|---|---|\n"
@@ -91,7 +92,8 @@ async fn cells(
     };
     let mut cells = Vec::new();
     for (fault, length_s) in FAULTS {
-        let (mut pauses, mut changes) = (Vec::new(), 0);
+        let mut pauses = Vec::new();
+        let mut changes = 0;
         for _ in 0..trials {
             let roles = match &peer {
                 Some(peer) => peer.await_roles().await?,

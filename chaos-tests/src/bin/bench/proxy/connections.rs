@@ -81,7 +81,8 @@ async fn churn(proxy: &StandaloneProxy, at: Ipv4Addr, visits: usize) -> io::Resu
     let mut done = 0;
     for _ in 0..4 {
         done += connections::churn(at, PORT, visits / 4).await?;
-        let (descriptors, resident) = (proxy.descriptors(), resident_mib(proxy.pid));
+        let descriptors = proxy.descriptors();
+        let resident = resident_mib(proxy.pid);
         text.push_str(&format!("| {done} | {descriptors} | {resident:.1} |\n"));
         eprintln!("sessions that came and went: {done}");
     }
@@ -97,14 +98,13 @@ async fn churn(proxy: &StandaloneProxy, at: Ipv4Addr, visits: usize) -> io::Resu
 async fn garbage(proxy: &StandaloneProxy, at: Ipv4Addr, count: usize) -> io::Result<String> {
     let mut client = stub_server::log_in(at, PORT).await?;
     tokio::time::sleep(STATUS_DELAY).await;
-    let (counted, descriptors) = (proxy.counter("garbage"), proxy.descriptors());
+    let counted = proxy.counter("garbage");
+    let descriptors = proxy.descriptors();
     let before = resident_mib(proxy.pid);
     let baseline = connections::median_latency_us(&mut client).await?;
     let streams = connections::open_invalid(at, PORT, count).await?;
-    let (during, loaded) = (
-        resident_mib(proxy.pid),
-        connections::median_latency_us(&mut client).await?,
-    );
+    let during = resident_mib(proxy.pid);
+    let loaded = connections::median_latency_us(&mut client).await?;
     drop(streams);
     proxy.await_descriptors(descriptors, CLEANUP_S).await;
     tokio::time::sleep(STATUS_DELAY).await;

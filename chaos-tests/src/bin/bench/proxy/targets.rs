@@ -62,7 +62,8 @@ impl Target {
     ) -> Result<Self, Error> {
         let running = start_pgbouncer(dir, (self.at, self.port), server, "postgres", settings)
             .ok_or("could not start PgBouncer")?;
-        (self.pid, self._program) = (i32::try_from(running.0.id()).ok(), Some(running));
+        self.pid = i32::try_from(running.0.id()).ok();
+        self._program = Some(running);
         Ok(self)
     }
 
@@ -109,7 +110,8 @@ impl Site {
         std::fs::write(data.join("pg_hba.conf"), hba).map_err(|error| error.to_string())?;
         let certificate = tls.then(|| certificate::write(dir.path(), [at.to_string(), "bench".to_owned()]));
         let encrypts = certificate.as_ref().map_or_else(String::new, |(file, key)| {
-            let (file, key) = (file.display(), key.display());
+            let file = file.display();
+            let key = key.display();
             format!(" -c ssl=on -c ssl_cert_file={file} -c ssl_key_file={key}")
         });
         let options = format!(
@@ -119,7 +121,8 @@ impl Site {
         );
         plain::start(&data, &options);
         let server = Server(data);
-        let (host, port) = (at.to_string(), POSTGRES_PORT.to_string());
+        let host = at.to_string();
+        let port = POSTGRES_PORT.to_string();
         let to = ["-h", &host, "-p", &port, "-U", "postgres"];
         plain::run("createdb", &[&to[..], &[DATABASE]].concat());
         plain::run(
@@ -187,7 +190,8 @@ pub(super) fn start_proxies(
     let arguments = [OsStr::new("-db"), OsStr::new("-f"), text.as_os_str()];
     targets.push(Target::new("HAProxy", at, 5_020).through(&haproxy, &arguments)?);
     let encrypts = certificate.map_or_else(String::new, |(file, key)| {
-        let (file, key) = (file.display(), key.display());
+        let file = file.display();
+        let key = key.display();
         format!(
             "client_tls_sslmode = require\nclient_tls_cert_file = {file}\nclient_tls_key_file = {key}\n\
              server_tls_sslmode = require\n"
