@@ -17,9 +17,9 @@ const WAIT_LIMIT: Duration = Duration::from_secs(60);
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let sites = testbed.cluster.options.sites;
     let home = sites[fault::primary(testbed).await?];
-    let accept =
+    let is_eligible =
         |site: &&str| fault == Fault::IsolateSite || (*site == home) == (fault == Fault::LosePrimarySite);
-    let choice: Vec<&str> = sites.iter().copied().filter(accept).collect();
+    let choice: Vec<&str> = sites.iter().copied().filter(is_eligible).collect();
     let site = choice[usize::try_from(pick).unwrap() % choice.len()];
     let nodes: Vec<usize> = (0..sites.len()).filter(|node| sites[*node] == site).collect();
     if fault == Fault::IsolateSite {

@@ -201,11 +201,11 @@ async fn garbage_on_the_ports_closes_the_connection_and_does_nothing_else() {
     client.stop().await;
     assert!(cluster.nodes[primary].exit().is_none(), "the daemon ended");
     assert_eq!(cluster.await_converged(20).await, primary);
-    let output = cluster.nodes[primary].log().lines().count() - lines;
+    let new_lines = cluster.nodes[primary].log().lines().count() - lines;
     // One line for each connection, whether it sent anything or not, plus the daemon's usual messages.
     assert!(
-        output <= sent + 50 + 40,
-        "{output} log lines for {sent} connections"
+        new_lines <= sent + 50 + 40,
+        "{new_lines} log lines for {sent} connections"
     );
     let panicked = cluster.nodes[primary].log().contains("panicked");
     assert!(

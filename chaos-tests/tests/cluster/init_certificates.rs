@@ -10,9 +10,9 @@ use matriarch_chaos::{Options, TestCluster, plain};
 async fn an_ip_address_is_verified_by_every_installed_libpq() {
     let cluster = TestCluster::new(1, Options::default());
     let node = &cluster.nodes[0];
-    let created = cluster.dir().join("made");
+    let init_dir = cluster.dir().join("made");
     let ip = node.ip.to_string();
-    let (code, text) = matriarch(&["init", "-o", created.to_str().unwrap(), &ip]).await;
+    let (code, text) = matriarch(&["init", "-o", init_dir.to_str().unwrap(), &ip]).await;
     assert_eq!(code, 0, "{text}");
     let data = node.data_dir();
     plain::initdb(&data);
@@ -21,7 +21,7 @@ async fn an_ip_address_is_verified_by_every_installed_libpq() {
         ("node.key", "server.key"),
         ("ca.crt", "ca.crt"),
     ] {
-        std::fs::copy(created.join("node1").join(from), data.join(to)).unwrap();
+        std::fs::copy(init_dir.join("node1").join(from), data.join(to)).unwrap();
         chown_to_postgres(&data.join(to));
     }
     std::fs::write(data.join("pg_hba.conf"), "hostssl all all 127.0.0.0/8 trust\n").unwrap();

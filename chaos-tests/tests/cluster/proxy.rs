@@ -78,9 +78,9 @@ async fn floor_ms(node: &Node, clients: usize) -> u64 {
     let port = node.postgres.client_config().get_ports()[0];
     let started = matriarch_base::clock::boot_ns();
     let address = (node.ip, port);
-    let query_loop = |_| spawn_blocking(move || answered_at(address));
+    let spawn_probe = |_| spawn_blocking(move || answered_at(address));
     let mut latest = started;
-    for client in (0..clients).map(query_loop).collect::<Vec<_>>() {
+    for client in (0..clients).map(spawn_probe).collect::<Vec<_>>() {
         latest = latest.max(client.await.unwrap());
     }
     (latest - started) / 1_000_000

@@ -50,8 +50,8 @@ pub(super) async fn await_copies(cluster: &TestCluster, primary: usize) {
 }
 
 async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown: bool) {
-    let accept = async || cluster.get_latest(node, "/cluster").await.contains(words) == is_shown;
-    cluster.until(words, RETURN_S, accept).await;
+    let is_expected = async || cluster.get_latest(node, "/cluster").await.contains(words) == is_shown;
+    cluster.until(words, RETURN_S, is_expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -99,8 +99,9 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
             200
         );
         let warning = "slot plain was created without the failover option";
-        let accept = async || cluster.get_latest(primary, "/cluster").await.contains(warning) == is_named;
-        cluster.until(warning, RETURN_S, accept).await;
+        let is_expected =
+            async || cluster.get_latest(primary, "/cluster").await.contains(warning) == is_named;
+        cluster.until(warning, RETURN_S, is_expected).await;
     }
 
     let (mut rows, count) = (0, "SELECT count(*) FROM rows");

@@ -204,8 +204,8 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
     );
     let third = cluster.others(old)[1];
     let other = &cluster.nodes[third].name;
-    let observer = &cluster.nodes[to].name;
-    let instead = format!("Switched over to \"{other}\" instead of \"{observer}\"");
+    let requested = &cluster.nodes[to].name;
+    let instead = format!("Switched over to \"{other}\" instead of \"{requested}\"");
     let answer = (status, text.as_str());
     assert!(
         [called_off, refused, (200, instead.as_str())].contains(&answer),

@@ -260,9 +260,9 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         .await;
     let answers = all(&mut sessions, "ask").await;
     for (session, answer) in sessions.iter().zip(answers) {
-        let accept = answer.starts_with("ended ");
+        let is_expected = answer.starts_with("ended ");
         assert!(
-            accept,
+            is_expected,
             "{} after a killed server: {answer} {}",
             session.name,
             moves(&cluster).await

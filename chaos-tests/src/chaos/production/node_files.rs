@@ -86,7 +86,7 @@ impl<'a> NodeFiles<'a> {
 
     /// Runs `matriarch init`, copies the files to the nodes, and returns the adapted node files.
     fn generate(&self, cluster: &TestCluster, scope: &str) -> Result<Vec<Value>, Error> {
-        let created = cluster.dir().join("init");
+        let init_dir = cluster.dir().join("init");
         let nodes = cluster.nodes.iter();
         let output = Command::new(matriarch_binary())
             .args([
@@ -98,7 +98,7 @@ impl<'a> NodeFiles<'a> {
                 NETWORK,
                 "--output",
             ])
-            .arg(&created)
+            .arg(&init_dir)
             .arg("--bin-dir")
             .arg(plain::bin_dir())
             .args(
@@ -125,9 +125,9 @@ impl<'a> NodeFiles<'a> {
             .create(true)
             .append(true)
             .open(&self.authorities)?;
-        authorities.write_all(&fs::read(created.join("ca.crt"))?)?;
+        authorities.write_all(&fs::read(init_dir.join("ca.crt"))?)?;
         let adapt = |node: &Node| {
-            let mut file = generated::copy_files(&created, node, |text| text)?;
+            let mut file = generated::copy_files(&init_dir, node, |text| text)?;
             self.adapt(&mut file, node, cluster)?;
             Ok(file)
         };
