@@ -10,7 +10,8 @@ use matriarch_core::config::{self, Config, PostgresConfig};
 use matriarch_core::node::DesiredConfig;
 use matriarch_guard::{Guard, GuardOptions};
 use matriarch_postgres::{
-    DataDirs, OperatorFiles, Postgres, Purpose, Session, SideDir, UpgradeData, Upstream, WorkerError,
+    DataDirs, InstanceKind, OperatorFiles, Postgres, Progress, Purpose, Session, SideDir, UpgradeData,
+    Upstream, WorkerError, stall,
 };
 use matriarch_watch::Latest;
 use std::path::{Path, PathBuf};
@@ -19,10 +20,8 @@ use std::time::Duration;
 
 /// Time that it gets for a clean stop.
 const STOP: Duration = Duration::from_secs(60);
-/// Time that it gets until it accepts connections.
-const START: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(10);
-/// It shares the machine with the member's own instance, and has that one's settings only once it takes over.
+/// The settings in its configuration file until it takes over. They also apply if it is started manually.
 const OWN_SETTINGS: [(&str, &str); 5] = [
     ("huge_pages", "off"),
     ("max_sync_workers_per_subscription", "1"),
@@ -30,19 +29,13 @@ const OWN_SETTINGS: [(&str, &str); 5] = [
     ("archive_mode", "off"),
     ("wal_writer_delay", "10ms"),
 ];
-/// While it runs, it also has no libraries, whose background workers run on the member's own instance already, and a log that the daemon
-/// can read. Replication workers must not convert text, whatever the files or the environment say.
-const RUNNING_SETTINGS: [(&str, &str); 10] = [
+/// What it needs while it runs, in addition to its isolation. Replication workers must not convert text, whatever the files or the
+/// environment say.
+const RUNNING_SETTINGS: [(&str, &str); 4] = [
     ("client_encoding", "SQL_ASCII"),
-    ("shared_preload_libraries", ""),
     ("wal_retrieve_retry_interval", "500ms"),
-    ("logging_collector", "off"),
-    ("log_destination", "stderr"),
     ("log_line_prefix", WorkerError::PREFIX),
-    ("log_error_verbosity", "default"),
-    ("log_min_messages", "warning"),
     ("log_connections", "off"),
-    ("lc_messages", "C"),
 ];
 /// Worker processes beyond one for each replication slot, of which every database has one.
 const SPARE_WORKERS: u32 = 4;
@@ -55,6 +48,10 @@ pub struct Auxiliary {
     sessions: Option<(Session, Session)>,
     /// When a heartbeat last arrived in all of its databases.
     pub(super) heartbeat_at: Option<Moment>,
+    /// The progress of logical replication while it is behind.
+    pub(super) catch_up: stall::Tracker,
+    /// How many tables a refill had copied at the last check.
+    pub(super) copied_tables: usize,
 }
 
 /// A data directory beside the node's own, and how a server in it is configured.
@@ -142,6 +139,8 @@ impl Place {
             ops,
             sessions: None,
             heartbeat_at: None,
+            copied_tables: 0,
+            catch_up: stall::Tracker::default(),
         })
     }
 }
@@ -253,19 +252,17 @@ impl Auxiliary {
         self.ops.configure(&wanted).await?;
         let data = self.ops.postgres.data();
         blocking(move || data.set_standby_signal(standby)).await?;
-        let fixed = OWN_SETTINGS
-            .iter()
-            .chain(&RUNNING_SETTINGS)
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let fixed = InstanceKind::UpgradeTarget
+            .isolation(self.ops.postgres.version().major)
+            .chain(OWN_SETTINGS)
+            .chain(RUNNING_SETTINGS)
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let workers = (
             "max_logical_replication_workers".to_owned(),
             replication_workers(given).to_string(),
         );
         let mut ops = self.ops.clone();
-        // A login trigger would write rows that the other version does not have.
-        let triggers =
-            (ops.postgres.version().major >= 17).then(|| ("event_triggers".to_owned(), "off".to_owned()));
-        ops.fixed = fixed.chain([workers]).chain(triggers).collect();
+        ops.fixed = fixed.chain([workers]).collect();
         ops.start(&settings, None).await?;
         self.await_role(standby).await
     }
@@ -293,12 +290,15 @@ impl Auxiliary {
                 tokio::time::sleep(POLL).await;
             }
         };
-        let waited = tokio::time::timeout(START, up).await;
-        waited.unwrap_or_else(|_| {
-            Err(transient!(
-                "the upgrade's target instance did not accept connections in time"
-            ))
-        })
+        let recovery = || {
+            self.ops
+                .guard
+                .watch()
+                .latest()
+                .postmaster
+                .map_or(0, Progress::work_done)
+        };
+        stall::watch("start the upgrade's target instance", recovery, Box::pin(up)).await
     }
 
     /// Stops it cleanly.

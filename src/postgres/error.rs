@@ -35,6 +35,12 @@ pub enum PostgresError {
         /// The deadline in seconds.
         seconds: u64,
     },
+    /// Work without a deadline has made no progress for [`stall::LIMIT`](crate::stall::LIMIT).
+    #[error("could not {what}: no progress for {} s", crate::stall::LIMIT.as_secs())]
+    Stalled {
+        /// The work, as a verb phrase.
+        what: &'static str,
+    },
     /// No connection to the local server is possible; it may be starting.
     #[error("could not connect to the local PostgreSQL server at {at}: {why}")]
     Unreachable {

@@ -32,7 +32,8 @@
 //!   belongs to the owner from the moment it is created: a running server reads new files at once and exits on one that it
 //!   may not read.
 //! - A reserved timeline that no promotion used is released before the next start; PostgreSQL would follow it.
-//! - A program that is cancelled or exceeds its deadline is killed with all its child processes.
+//! - Every other server than the member's own is isolated by [`InstanceKind`].
+//! - A program that is canceled, exceeds its deadline or [stalls](stall) is killed with all its child processes.
 //!
 //! Caveats: a data directory that is a mount point, or whose parent is not writable, cannot be renamed. Its old data and an
 //! unfinished copy are kept in directories inside it, and a rewind is made in place. A standby without a WAL receiver knows
@@ -46,6 +47,7 @@ mod conf;
 mod datadir;
 mod error;
 mod files;
+mod private;
 mod run;
 mod scripts;
 mod self_test;
@@ -53,6 +55,7 @@ mod server;
 mod setup;
 mod slots;
 mod sql;
+pub mod stall;
 mod sys;
 mod upgrade;
 mod wal;
@@ -80,6 +83,7 @@ pub use matriarch_core::postgres::{
     ServerStatus, Tablespace, Upstream, WalOnDisk, slot_name,
 };
 pub use matriarch_guard::StartSpec;
+pub use private::InstanceKind;
 pub use scripts::{CommandError, words};
 pub use server::postmaster::Postmaster;
 pub use server::progress::Progress;

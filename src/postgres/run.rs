@@ -2,23 +2,22 @@
 
 use super::files::Owner;
 use super::{PostgresError, Setup, Version, binaries, sys};
-use crate::server::processes::work_done;
+use crate::server::processes::working_in;
+use crate::stall;
 use matriarch_base::clock;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
 
 /// How many lines of standard error an error message shows.
 const LAST_LINES: usize = 6;
-/// How long a program whose duration depends on the data may do no work. Its legitimate waits, as for a checkpoint, are shorter.
-const STALL_LIMIT: Duration = Duration::from_secs(15 * 60);
-/// How often within that time its work is measured.
-const STALL_CHECKS: u32 = 30;
 
 /// A program to run, with its arguments.
 pub(super) struct Program {
@@ -33,6 +32,10 @@ pub(super) struct Program {
     deadline: Duration,
     /// Whether the deadline counts from its last progress instead of from its start.
     is_long: bool,
+    /// The data directories of the servers whose work counts as its progress.
+    servers: Vec<PathBuf>,
+    /// While this is set, no progress is expected.
+    may_idle: Arc<AtomicBool>,
 }
 
 impl Program {
@@ -48,20 +51,34 @@ impl Program {
             dir: PathBuf::from("/"),
             deadline,
             is_long: false,
+            servers: Vec::new(),
+            may_idle: Arc::default(),
         }
     }
 
-    /// A program whose duration depends on the data. It runs for as long as it makes progress; see [`STALL_LIMIT`].
+    /// A program whose duration depends on the data. It runs for as long as it makes progress; see [`stall`].
     pub(super) fn long(name: &'static str) -> Self {
         Self {
             is_long: true,
-            ..Self::new(name, STALL_LIMIT)
+            ..Self::new(name, stall::LIMIT)
         }
     }
 
     /// Lets a long program be idle for this much longer.
     pub(super) fn waiting_up_to(mut self, wait: Duration) -> Self {
         self.deadline += wait;
+        self
+    }
+
+    /// Counts the work of the server in this directory as its own.
+    pub(super) fn working_through(mut self, data_dir: &Path) -> Self {
+        self.servers.extend(data_dir.canonicalize());
+        self
+    }
+
+    /// Lets a long program be idle while this flag is set.
+    pub(super) fn idle_while(mut self, flag: Arc<AtomicBool>) -> Self {
+        self.may_idle = flag;
         self
     }
 
@@ -112,13 +129,12 @@ impl Program {
         let Some(pid) = pid.filter(|_| self.is_long).map(u32::cast_signed) else {
             return tokio::time::sleep(self.deadline).await;
         };
-        let (mut before, mut idle_checks) = (0, 0);
-        while idle_checks < STALL_CHECKS {
-            tokio::time::sleep(self.deadline / STALL_CHECKS).await;
-            let work = work_done(pid);
-            idle_checks = if work == before { idle_checks + 1 } else { 0 };
-            before = work;
-        }
+        let measure = || {
+            let servers = self.servers.iter().flat_map(|dir| working_in(dir));
+            let is_due = !self.may_idle.load(Ordering::Relaxed);
+            is_due.then(|| servers.chain([pid]).map(stall::work_done).sum())
+        };
+        stall::detected(self.deadline, measure).await;
     }
 
     /// The error of a program that has exceeded its deadline.
@@ -400,6 +416,17 @@ mod tests {
         let why = ended.map(drop).unwrap_err().to_string();
         assert_eq!(output, "worked");
         assert_eq!(why, "postgres failed: it was stopped after 2 s without progress");
+    }
+
+    #[tokio::test]
+    async fn a_server_that_waits_for_an_operator_has_not_stalled() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = Program {
+            deadline: Duration::from_millis(50),
+            ..Program::long("postgres")
+        };
+        let waiting = program.idle_while(Arc::new(AtomicBool::new(true)));
+        script(dir.path(), "sleep 1").run(waiting).await.unwrap();
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::cluster::{Failure, MemberProgress, Moment, Revision, permanent, trans
 use crate::decide::duty::Data;
 use crate::procedure::upgrade::duty::{Local, Purpose, TargetDuty, TargetObservation, TargetOutcome, duty};
 use crate::procedure::upgrade::running;
+use std::mem::{Discriminant, discriminant};
 
 /// Interval of the checks of a target instance, ms.
 const CHECK_MS: u64 = 1_000;
@@ -24,6 +25,10 @@ const RETRY: Backoff = Backoff::new(2_000, 32_000);
 const SLOW_RETRY: Backoff = Backoff::new(20_000, 320_000);
 /// After so many failed copies of the primary, an error counts as permanent.
 const BUILDS: u32 = 3;
+/// The same for the collection of statistics, of which each attempt may have stalled for a long time.
+const ANALYSES: u32 = 3;
+/// The same for any other operation. The pauses between that many attempts add up to a quarter of an hour.
+const ATTEMPTS: u32 = 32;
 /// How long a standby's target may be without a stream until it is cloned again, ms: the WAL that it needs may be gone.
 const NO_STREAM_MS: u64 = 120_000;
 /// Interval of the checks whether retired data has been kept for long enough, ms.
@@ -41,8 +46,8 @@ pub(super) struct TargetStatus {
     due: Moment,
     /// Failures since it last replicated.
     failures: u32,
-    /// Consecutive failures to build it.
-    failed_builds: u32,
+    /// The kind of the last operation if it has failed, and how many times in a row.
+    failing: Option<(Discriminant<TargetDuty>, u32)>,
     /// From when on it counts as unable to continue from its position.
     stranded_at: Option<Moment>,
     progress: MemberProgress,
@@ -65,6 +70,22 @@ impl TargetStatus {
         self.is_current = false;
         self.due = now.plus(REST_MS);
         self.awaits_start = true;
+    }
+
+    /// Makes an error permanent if the operation keeps failing.
+    fn count_failure(&mut self, duty: &TargetDuty, why: Failure) -> Failure {
+        let same = self.failing.filter(|(kind, _)| *kind == discriminant(duty));
+        let count = same.map_or(1, |(_, count)| count.saturating_add(1));
+        self.failing = Some((discriminant(duty), count));
+        let limit = match duty {
+            TargetDuty::Build => BUILDS,
+            TargetDuty::Analyze => ANALYSES,
+            _ => ATTEMPTS,
+        };
+        match why {
+            Failure::Transient(why) if count >= limit => permanent!("{why} ({limit} attempts)"),
+            why => why,
+        }
     }
 
     fn fail(&mut self, why: Failure, is_expensive: bool, now: Moment) {
@@ -253,21 +274,16 @@ impl Core {
     /// Applies the result of an operation on the target instance.
     pub(super) fn finish_target(&mut self, duty: &TargetDuty, done: OperationResult, observed: &Observation) {
         match done {
-            OperationResult::Target(outcome) => self.target.succeed(duty, outcome, observed.now),
-            OperationResult::Failed(Failure::Transient(why))
-                if *duty == TargetDuty::Build && self.target.failed_builds + 1 >= BUILDS =>
-            {
-                self.target_failed(permanent!("{why} ({BUILDS} attempts)"), true, observed);
+            OperationResult::Target(outcome) => {
+                // An inspection precedes every repetition.
+                self.target.failing.take_if(|_| *duty != TargetDuty::Inspect);
+                self.target.succeed(duty, outcome, observed.now);
             }
-            OperationResult::Failed(why) => self.target_failed(why, duty.replaces_data(), observed),
+            OperationResult::Failed(why) => {
+                let why = self.target.count_failure(duty, why);
+                self.target_failed(why, duty.replaces_data(), observed);
+            }
             _ => {}
-        }
-        if *duty == TargetDuty::Build {
-            self.target.failed_builds = if self.target.progress.error.is_some() {
-                self.target.failed_builds + 1
-            } else {
-                0
-            };
         }
     }
 

@@ -54,7 +54,7 @@ pub struct Phase {
 pub enum Limit {
     /// It expires after this many seconds.
     Deadline(u64),
-    /// Its duration depends on the data; every member reports its step and its errors.
+    /// Its duration depends on the data. A member whose work stalls reports an error, on which `advance` decides as on any other.
     Progress,
     /// It lasts until an operator's next request.
     Operator,

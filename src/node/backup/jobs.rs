@@ -46,10 +46,7 @@ pub(super) async fn run(
     while let Err(why) = attempt(id, &job, repository.clone(), &input, &progress).await {
         let is_repeated = match &job {
             Job::Copy(order) => matches!(
-                repository
-                    .copy(order.id, order.plan.mode)
-                    .kept(order.attempt)
-                    .await,
+                repository.copy(order.id, &order.plan).kept(order.attempt).await,
                 Ok(Some(_))
             ),
             _ => false,
@@ -132,13 +129,13 @@ async fn attempt(
             progress.send_modify(|progress| progress.position = Some(position));
         }
         Job::Copy(order) => {
-            let copy = repository
-                .copy(order.id, order.plan.mode)
-                .listening(order.plan.port);
+            let copy = repository.copy(order.id, &order.plan);
             return match copy.kept(order.attempt).await? {
                 Some(kept) => {
-                    copy.with_server(transient!("the copy is incomplete"), |_| serve(kept, progress))
-                        .await
+                    copy.with_server(transient!("the copy is incomplete"), |_| {
+                        serve(&copy, kept, progress)
+                    })
+                    .await
                 }
                 None => Box::pin(restore(&repository, &copy, order, input, progress)).await,
             };
@@ -156,14 +153,12 @@ async fn attempt(
                     .require_readable(&repository.catalog(&stanza, timeline).await?)
                     .await?;
             }
-            let copy = repository
-                .copy(order.id, order.plan.mode)
-                .listening(order.plan.port);
+            let copy = repository.copy(order.id, &order.plan);
             copy.kept(order.attempt)
                 .await?
                 .ok_or_else(|| transient!("the copy is incomplete"))?;
             repository
-                .copy(*keep, order.plan.mode)
+                .copy(*keep, &order.plan)
                 .on_disk(CopyDir::remove)
                 .await?;
             sleep(SPACE_INTERVAL).await;
@@ -220,7 +215,7 @@ async fn restore(
             };
             if mode != RestoreMode::Test {
                 copy.keep(&result).await?;
-                return serve(result, progress).await;
+                return serve(copy, result, progress).await;
             }
             step("checking tables and indexes");
             copy.check().await?;
@@ -333,13 +328,13 @@ async fn require_one_timeline(
 }
 
 /// Reports a copy for as long as its server runs.
-async fn serve(copy: RestoredCopy, progress: &Progress) -> Result<(), Failure> {
+async fn serve(copy: &BackupCopy, description: RestoredCopy, progress: &Progress) -> Result<(), Failure> {
     progress.send_replace(MemberProgress {
         activity: "the copy is running".to_owned(),
-        copy: Some(copy),
+        copy: Some(description),
         ..MemberProgress::default()
     });
-    std::future::pending().await
+    copy.idle().await
 }
 
 /// Checks that `bytes` more leave the member's own server a tenth of each file system, or 10 GB.

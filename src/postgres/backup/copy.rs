@@ -1,33 +1,27 @@
 //! A copy of the database that is restored from the repository, and its server.
 //!
-//! Its server is a child process of the daemon and reads none of the restored configuration files, so it does not archive, replicate, run
-//! background workers or accept connections from other machines.
+//! Its server is a [private instance](crate::private), and reads none of the restored configuration files.
 
 use super::repository::{Repository, read_error};
 use crate::conf::syntax;
 use crate::conf::write::origins;
 use crate::datadir::control;
 use crate::datadir::restore_dir::{COMPLETE, CopyDir};
-use crate::run::Program;
-use crate::sql::connections::Connection;
+use crate::private::server::{Ending, PORT, PrivateServer};
 use crate::sql::session::{refused, words};
-use crate::{PostgresError, files};
+use crate::{InstanceKind, PostgresError, files, stall};
 use matriarch_core::cluster::{
-    CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestoredCopy, Revision, permanent,
-    transient,
+    CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestorePlan, RestoredCopy, Revision,
+    permanent, transient,
 };
 use matriarch_core::procedure::backup::duty::CopyOrder;
-use matriarch_watch::Awaited;
-use nix::sys::signal::{SIGINT, kill};
-use nix::unistd::Pid;
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::sync::watch;
 
-/// Only names the socket, which is in a directory of its own.
-const PORT: u16 = 5432;
 /// The cluster's parameters that every copy has.
 const INHERITED: [&str; 4] = [
     "shared_preload_libraries",
@@ -44,24 +38,15 @@ const LOGGED: [&str; 6] = [
     "wal_log_hints",
     "track_commit_timestamp",
 ];
-const SETTINGS: [(&str, &str); 12] = [
+const SETTINGS: [(&str, &str); 7] = [
     ("hot_standby", "off"),
     ("max_wal_senders", "0"),
     ("autovacuum", "off"),
-    ("max_worker_processes", "0"),
     ("max_connections", "20"),
-    ("shared_buffers", "128MB"),
-    ("huge_pages", "off"),
     ("max_wal_size", "512MB"),
     ("temp_file_limit", "1GB"),
-    ("lc_messages", "C"),
     ("recovery_target_action", "promote"),
-    ("restart_after_crash", "off"),
 ];
-/// The server of a copy runs until an operator ends the restore.
-const SERVER_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
-/// Overrides what roles and databases set. As a replica, the session fires no event triggers.
-const SESSION: &str = "-c role=none -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog -c local_preload_libraries=";
 const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am a ON a.oid = c.relam \
     WHERE a.amname = 'btree' AND c.relkind = 'i' AND c.relpersistence = 'p' AND i.indisvalid AND i.indisready";
 /// amcheck reads tables since PostgreSQL 14.
@@ -73,16 +58,15 @@ const CHECK_TABLES: &str = "SELECT format('table %s, block %s: %s', c.oid::regcl
 pub struct BackupCopy {
     repository: Repository,
     dir: CopyDir,
-    socket_dir: PathBuf,
-    port: u16,
+    server: PrivateServer,
+    /// Set once the server only waits for an operator.
+    is_idle: Arc<AtomicBool>,
 }
 
 /// What the server of a copy has logged.
 #[derive(Clone, Default)]
 struct ServerLog {
-    is_ready: bool,
     last_commit: Option<String>,
-    error: Option<String>,
     /// The first error of `restore_command`, which PostgreSQL takes for the end of the archive.
     archive_error: Option<String>,
     /// The location of a tablespace whose creation could not be replayed.
@@ -91,19 +75,31 @@ struct ServerLog {
 
 impl Repository {
     /// The copy of this name; it need not exist.
-    pub fn copy(&self, id: CopyId, mode: RestoreMode) -> BackupCopy {
+    pub fn copy(&self, id: CopyId, plan: &RestorePlan) -> BackupCopy {
+        let is_for_production = plan.mode.replaces_data();
+        let dir = if is_for_production {
+            CopyDir::for_production(&self.postgres, id)
+        } else {
+            CopyDir::within(&self.postgres, self.config.copy_dir.as_deref(), id)
+        };
         BackupCopy {
-            repository: if mode.replaces_data() {
+            repository: if is_for_production {
                 self.clone().urgent()
             } else {
                 self.clone()
             },
-            dir: match mode.replaces_data() {
-                true => CopyDir::for_production(&self.postgres, id),
-                false => CopyDir::within(&self.postgres, self.config.copy_dir.as_deref(), id),
+            server: PrivateServer {
+                postgres: self.postgres.clone(),
+                kind: InstanceKind::RestoredCopy {
+                    has_port: plan.port.is_some(),
+                    is_for_production,
+                },
+                data_dir: dir.data(),
+                socket_dir: self.socket_dir(id.0),
+                port: plan.port.unwrap_or(PORT),
             },
-            socket_dir: self.socket_dir(id.0),
-            port: PORT,
+            dir,
+            is_idle: Arc::default(),
         }
     }
 
@@ -130,14 +126,6 @@ impl Repository {
 }
 
 impl BackupCopy {
-    /// The same copy with a TCP port, if there is one.
-    pub fn listening(self, port: Option<u16>) -> Self {
-        Self {
-            port: port.unwrap_or(PORT),
-            ..self
-        }
-    }
-
     fn data_dir(&self) -> PathBuf {
         self.dir.data()
     }
@@ -148,7 +136,7 @@ impl BackupCopy {
         work: impl FnOnce(&CopyDir) -> Result<T, PostgresError> + Send + 'static,
     ) -> Result<T, PostgresError> {
         let dir = self.dir.clone();
-        files::run_blocking(move || work(&dir)).await
+        stall::watch_blocking("access the directory of the copy", move || work(&dir)).await
     }
 
     /// Restores the files of a backup. Files that the directory already has are compared by checksum, and reused.
@@ -195,21 +183,20 @@ impl BackupCopy {
         parameters: &BTreeMap<String, String>,
     ) -> Result<(), Failure> {
         let (plan, attempt) = (&order.plan, order.attempt);
-        let mut settings: BTreeMap<_, _> = SETTINGS
+        // The file isolates it too, in case it is started manually.
+        let isolation = self.server.kind.isolation(self.server.postgres.version().major);
+        let mut settings: BTreeMap<_, _> = isolation
+            .chain(SETTINGS)
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .into();
+            .collect();
         let on = |is_on| if is_on { "on" } else { "off" }.to_owned();
         let is_kept = plan.mode != RestoreMode::Test;
         let variable = [
             (
                 "unix_socket_directories",
-                format!("\"{}\"", self.socket_dir.display()),
+                format!("\"{}\"", self.server.socket_dir.display()),
             ),
-            (
-                "listen_addresses",
-                plan.port.map_or("", |_| "localhost").to_owned(),
-            ),
-            ("port", self.port.to_string()),
+            ("port", self.server.port.to_string()),
             (
                 "hba_file",
                 self.dir.path().join("pg_hba.conf").display().to_string(),
@@ -243,45 +230,49 @@ impl BackupCopy {
         unreached: Failure,
         work: impl FnOnce(Option<String>) -> F,
     ) -> Result<T, Failure> {
-        let socket_dir = self.socket_dir.clone();
+        self.run_server(unreached, work, Ending::Kill).await
+    }
+
+    /// The `work` of a server that runs until an operator ends the restore.
+    pub async fn idle<T>(&self) -> T {
+        self.is_idle.store(true, Ordering::Relaxed);
+        std::future::pending().await
+    }
+
+    async fn run_server<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        unreached: Failure,
+        work: impl FnOnce(Option<String>) -> F,
+        ending: Ending,
+    ) -> Result<T, Failure> {
+        let socket_dir = self.server.socket_dir.clone();
         self.on_disk(move |dir| {
             dir.end_server()?;
             files::remove_tree(&socket_dir)?;
             files::make_private_dir(&socket_dir, dir.postgres.owner())
         })
         .await?;
-        let (log, mut logged) = watch::channel(ServerLog::default());
-        let program = Program::new("postgres", SERVER_LIFETIME)
-            .arg("-D")
-            .arg(self.data_dir());
+        let log = watch::Sender::new(ServerLog::default());
+        let program = self.server.program().idle_while(self.is_idle.clone());
         let program = if self.repository.is_background {
             program.in_background()
         } else {
             program
         };
-        let server = self.repository.postgres.programs().watch(
-            program,
-            |_| (),
-            |line| log.send_modify(|log| log.read(line)),
-        );
-        let client = async {
-            let ready = logged.when(|log| log.is_ready).await;
-            let last_commit = ready.ok().and_then(|log| log.last_commit);
-            work(last_commit).await
+        let read = |line: &str| log.send_modify(|log| log.read(line));
+        let client = Box::pin(async { work(log.latest().last_commit).await });
+        let exit = match self.server.run(program, read, client, ending).await? {
+            Ok(result) => return result,
+            Err(exit) => exit,
         };
-        let outcome = tokio::select! {
-            result = client => return result,
-            outcome = server => outcome?,
-        };
-        let is_interrupted = outcome.was_interrupted();
-        let log = log.send_replace(ServerLog::default());
-        if log.is_ready {
+        let log = log.latest();
+        if exit.was_ready {
             return Err(transient!("the server of the copy has exited unexpectedly"));
         }
         if let Some(place) = log.tablespace {
             self.on_disk(move |dir| dir.undo_tablespace(&place)).await?;
         }
-        let why = log.error.unwrap_or(outcome.last_lines);
+        let why = exit.why;
         Err(
             if why.contains("recovery ended before configured recovery target") {
                 log.archive_error.map_or(unreached, |error| {
@@ -298,7 +289,7 @@ impl BackupCopy {
                 transient!(
                     "the WAL has more prepared transactions than the copy allows. Hint: raise max_prepared_transactions with `matriarch edit-config`, and repeat the command"
                 )
-            } else if is_interrupted
+            } else if exit.was_interrupted
                 || ["No space left", "memory", "signal", "could not access file"]
                     .iter()
                     .any(|outage| why.contains(outage))
@@ -347,33 +338,22 @@ impl BackupCopy {
     async fn set_passwords(&self) -> Result<(), PostgresError> {
         let postgres = &self.repository.postgres;
         postgres
-            .create_roles_on(&self.connect(&postgres.setup().database).await?, true)
+            .create_roles_on(&self.server.connect(&postgres.setup().database).await?, true)
             .await
     }
 
     /// Gives the cluster's own roles their current passwords, and shuts the copy down cleanly.
     pub async fn seal(&self) -> Result<(), Failure> {
-        let is_stopping = AtomicBool::new(false);
-        let stop = |_| async {
-            self.set_passwords().await?;
-            let lock = self
-                .on_disk(|dir| files::read(&dir.data().join("postmaster.pid")))
-                .await?;
-            let pid = lock
-                .and_then(|text| text.lines().next()?.parse().ok())
-                .ok_or_else(|| transient!("the copy has no postmaster.pid"))?;
-            is_stopping.store(true, Ordering::Relaxed);
-            kill(Pid::from_raw(pid), SIGINT).map_err(Failure::transient)?;
-            std::future::pending().await
-        };
-        let ended = self.with_server(transient!("the copy is incomplete"), stop).await;
+        let work = |_| async { Ok(self.set_passwords().await?) };
+        self.run_server(transient!("the copy is incomplete"), work, Ending::Shutdown)
+            .await?;
         let control = self
             .on_disk(|dir| control::read(dir.postgres.programs(), &dir.data()))
             .await?;
-        if is_stopping.into_inner() && control.state == "shut down" {
+        if control.state == "shut down" {
             Ok(())
         } else {
-            ended
+            Err(transient!("the copy has not shut down cleanly"))
         }
     }
 
@@ -381,8 +361,8 @@ impl BackupCopy {
     pub fn connection(&self) -> String {
         format!(
             "-h {} -p {} -U {}",
-            self.socket_dir.display(),
-            self.port,
+            self.server.socket_dir.display(),
+            self.server.port,
             self.repository.postgres.setup().superuser.username
         )
     }
@@ -407,41 +387,30 @@ impl BackupCopy {
         }))
     }
 
-    async fn connect(&self, database: &str) -> Result<Connection, PostgresError> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(&self.socket_dir)
-            .port(self.port)
-            .user(&self.repository.postgres.setup().superuser.username);
-        let more = self.repository.postgres.version().without_timeouts();
-        config
-            .dbname(database)
-            // A copy from the time of an upgrade has a frozen schema for all other names.
-            .application_name("matriarch")
-            .options(format!("{SESSION}{more}"))
-            .connect_timeout(Duration::from_secs(60));
-        Ok(Connection::spawn(
-            config
-                .connect(tokio_postgres::NoTls)
-                .await
-                .map_err(refused("connect to the copy"))?,
-        ))
-    }
-
     /// Nothing can commit them any more, and their locks would block readers.
     async fn roll_back_prepared(&self) -> Result<(), PostgresError> {
         const WHAT: &str = "roll back the prepared transactions of the copy";
-        let first = self.connect(&self.repository.postgres.setup().database).await?;
+        let first = self
+            .server
+            .connect(&self.repository.postgres.setup().database)
+            .await?;
         let list = "SELECT database::text, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
         for row in first.query(list, &[]).await.map_err(refused(WHAT))? {
-            self.connect(row.get(0)).await?.run(WHAT, row.get(1)).await?;
+            self.server
+                .connect(row.get(0))
+                .await?
+                .run(WHAT, row.get(1))
+                .await?;
         }
         Ok(())
     }
 
     /// Checks the tables and B-tree indexes of every database with amcheck. It changes the copy, which is then only fit to be removed.
     pub async fn check(&self) -> Result<(), Failure> {
-        let first = self.connect(&self.repository.postgres.setup().database).await?;
+        let first = self
+            .server
+            .connect(&self.repository.postgres.setup().database)
+            .await?;
         first
             .run(
                 "open the databases of the copy",
@@ -453,7 +422,7 @@ impl BackupCopy {
             .value::<Vec<String>>("list the databases of the copy", list, &[])
             .await?
         {
-            let client = self.connect(&database).await?;
+            let client = self.server.connect(&database).await?;
             let install =
                 "DROP EXTENSION IF EXISTS amcheck CASCADE; CREATE EXTENSION amcheck SCHEMA pg_catalog";
             client
@@ -534,14 +503,10 @@ fn configure(
 impl ServerLog {
     fn read(&mut self, line: &str) {
         let after = |marker: &str| line.split_once(marker).map(|(_, rest)| rest.to_owned());
-        self.is_ready |= line.ends_with("database system is ready to accept connections");
         self.last_commit = after("last completed transaction was at log time ").or(self.last_commit.take());
         read_error(&mut self.archive_error, line);
         if let Some(record) = after(" for Tablespace/CREATE: ") {
             self.tablespace = record.split('"').nth(1).map(PathBuf::from);
-        }
-        if self.error.is_none() && !self.is_ready && !line.contains("the database system is") {
-            self.error = after(" FATAL:  ").or_else(|| after(" PANIC:  "));
         }
     }
 }

@@ -9,11 +9,11 @@
 //! its own directory, and takes about 100 ms. It uses almost no memory, so it can run beside the real server; with `whole`
 //! it allocates as much as the real one.
 
-use super::validate::{PLAIN_LOG_SETTINGS, Refused};
+use super::validate::Refused;
 use super::{syntax, write};
 use crate::run::Program;
 use crate::server::shared_memory;
-use crate::{Postgres, PostgresError, files};
+use crate::{InstanceKind, Postgres, PostgresError, files};
 use matriarch_base::clock;
 use matriarch_core::config;
 use std::collections::{BTreeMap, BTreeSet};
@@ -207,12 +207,12 @@ impl StartCheck {
             Ok((place, tried))
         };
         let (place, tried) = files::run_blocking(prepare).await?;
-        let mut program = Program::new("postgres", DEADLINE).arg("-D").arg(&place.dir);
+        let mut program = Program::new("postgres", DEADLINE)
+            .arg("-D")
+            .arg(&place.dir)
+            .args(InstanceKind::StartCheck.options(self.postgres.version().major));
         for (name, value) in overrides(&place.dir, &tried, trial.whole) {
             program = program.arg(format!("--{name}={value}"));
-        }
-        for word in PLAIN_LOG_SETTINGS {
-            program = program.arg("-c").arg(word);
         }
         let mut stderr = Vec::new();
         let keep = |line: &str| stderr.push(line.to_owned());
@@ -334,9 +334,7 @@ fn overrides(dir: &Path, tried: &TriedFiles, whole: bool) -> Vec<(&'static str, 
         ("data_directory", shown.clone()),
         ("config_file", dir.join("postgresql.conf").display().to_string()),
         ("unix_socket_directories", shown),
-        ("listen_addresses", String::new()),
-        ("external_pid_file", String::new()),
-        ("logging_collector", "off".to_owned()),
+        ("log_line_prefix", String::new()),
     ];
     for (name, file) in [("hba_file", &tried.hba), ("ident_file", &tried.ident)] {
         if !file.path.as_os_str().is_empty() {

@@ -18,7 +18,7 @@ const BLOCK: u64 = 8 << 10;
 /// The parameter that is read back, because its value may exceed the machine's memory.
 const BUFFERS: &str = "shared_buffers";
 /// Settings that make the server's messages predictable; the command line overrides the file.
-pub(super) const PLAIN_LOG_SETTINGS: [&str; 5] = [
+const PLAIN_LOG_SETTINGS: [&str; 5] = [
     "lc_messages=C",
     "log_destination=stderr",
     "log_error_verbosity=default",

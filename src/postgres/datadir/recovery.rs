@@ -5,21 +5,17 @@
 
 use crate::files::Temporary;
 use crate::run::Program;
-use crate::{Postgres, PostgresError, files};
+use crate::{InstanceKind, Postgres, PostgresError, files};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// Settings for this run: no messages but those that are read here, no secrets in them, and no standby to wait for.
-const SETTINGS: [&str; 9] = [
+/// Settings for this run: it ends the recovery, and logs no password.
+const SETTINGS: [&str; 5] = [
     "hot_standby=off",
-    "logging_collector=off",
-    "log_destination=stderr",
-    "lc_messages=C",
     "log_statement=none",
     "log_min_error_statement=panic",
     "log_min_duration_statement=-1",
-    "synchronous_standby_names=",
     "recovery_target_action=promote",
 ];
 /// How the server begins the name of a restored segment in its log.
@@ -32,6 +28,14 @@ impl Postgres {
     /// # Errors
     /// The recovery fails or ends before its target.
     pub async fn recover(&self, progress: watch::Sender<Option<String>>) -> Result<(), PostgresError> {
+        self.recover_as(InstanceKind::OwnRecovery, progress).await
+    }
+
+    pub(crate) async fn recover_as(
+        &self,
+        kind: InstanceKind,
+        progress: watch::Sender<Option<String>>,
+    ) -> Result<(), PostgresError> {
         let (setup, owner) = (self.setup(), self.owner());
         let data_dir = setup.real_data_dir();
         files::remove_file(&data_dir.join("standby.signal"))?;
@@ -45,6 +49,7 @@ impl Postgres {
             .arg("-D")
             .arg(&data_dir)
             .arg(format!("--config-file={}", setup.main_conf().display()))
+            .args(kind.options(self.version().major))
             .args(settings)
             .arg(&setup.database)
             .stdin(stdin);

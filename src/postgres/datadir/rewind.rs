@@ -147,6 +147,7 @@ impl Rewind<'_> {
         let program = Program::long("postgres")
             .arg("--single")
             .arg("-F")
+            .args(crate::InstanceKind::OwnRecovery.options(self.postgres.version().major))
             .arg("-D")
             .arg(dir);
         let program = if self.postgres.setup().has_separate_config_dir() {

@@ -62,24 +62,14 @@ pub(crate) fn child_ids(pid: i32) -> Vec<i32> {
         .collect()
 }
 
-/// A counter of the work that a process and its descendants have done; only a change is meaningful. It counts each MiB read or
-/// written and each tenth of a second of CPU time, so that keepalive messages hardly change it.
-pub(crate) fn work_done(pid: i32) -> u64 {
-    /// The CPU time of the process and of its children that have exited, in hundredths of a second.
-    const CPU_FIELDS: std::ops::Range<usize> = 11..15;
-    let number = |text: &str| text.trim().parse::<u64>().ok();
-    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    let moved = io
-        .lines()
-        .filter_map(|line| line.strip_prefix("rchar:").or(line.strip_prefix("wchar:")));
-    let bytes: u64 = moved.filter_map(number).sum();
-    let ticks: u64 = stat(pid)
-        .get(CPU_FIELDS)
-        .unwrap_or_default()
-        .iter()
-        .filter_map(|field| number(field))
-        .sum();
-    (bytes >> 20) + ticks / 10 + child_ids(pid).into_iter().map(work_done).sum::<u64>()
+/// The children of any postmaster that runs or ran in this data directory, whose path must be canonical; blocking.
+pub(crate) fn working_in(dir: &std::path::Path) -> impl Iterator<Item = i32> {
+    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(move |pid| {
+            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == dir)
+                && title(*pid).is_some_and(|title| title.starts_with("postgres: "))
+        })
 }
 
 /// Kills the processes that a server in this data directory has left, and returns whether there were any; blocking. A backend that
@@ -88,15 +78,7 @@ pub(crate) fn kill_orphans(data_dir: &std::path::Path) -> bool {
     let Ok(dir) = data_dir.canonicalize() else {
         return false;
     };
-    let is_orphan = |pid: &i32| {
-        fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == dir)
-            && title(*pid).is_some_and(|title| title.starts_with("postgres: "))
-    };
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let orphans = all
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(is_orphan);
-    orphans
+    working_in(&dir)
         .filter(|pid| {
             // Each leads a process group, which includes a running `restore_command`.
             [-pid, *pid].into_iter().any(|pid| {

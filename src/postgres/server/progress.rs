@@ -23,6 +23,14 @@ impl Progress {
         };
         Self(all.into_iter().map(done).collect())
     }
+
+    /// The [work](crate::stall::work_done) that the recovery under this postmaster has done.
+    pub fn work_done(postmaster: i32) -> u64 {
+        let recovering = children(postmaster)
+            .into_iter()
+            .filter(|(_, title)| is_recovery_process(title));
+        recovering.map(|(pid, _)| crate::stall::work_done(pid)).sum()
+    }
 }
 
 /// Whether this is the startup process, which replays WAL, or the checkpointer.

@@ -4,9 +4,9 @@
 //! table wait until the target instance has caught up and both have taken a snapshot, and go on while the snapshots are read.
 
 use super::{Contents, Database, LONG, QUIET};
-use crate::PostgresError;
 use crate::sql::connections::Connection;
 use crate::sql::session::{refused, with_timeout};
+use crate::{PostgresError, stall};
 use futures_util::SinkExt;
 use postgres_protocol::escape::escape_literal;
 use std::sync::Arc;
@@ -141,7 +141,7 @@ impl Contents {
             }
             to.batch_execute("COMMIT").await
         };
-        with_timeout("copying its rows", 24 * LONG, async {
+        stall::watch_backends("copy its rows", &[from, to], async {
             work.await.map_err(refused("copy its rows"))
         })
         .await
@@ -216,5 +216,5 @@ async fn is_same([first, second]: &[Arc<Connection>; 2], table: &str) -> Result<
         let (first, second) = sums.map_err(refused("compute a table checksum"))?;
         Ok(first.get::<_, &str>(0) == second.get::<_, &str>(0))
     };
-    with_timeout("computing a table checksum", 24 * LONG, work).await
+    stall::watch_backends("compute a table checksum", &[first, second], work).await
 }

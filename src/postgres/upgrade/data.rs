@@ -1,6 +1,6 @@
 //! The files of a target instance: made by pg_upgrade, exchanged with the first one's, removed.
 
-use super::rehearsal::PGOPTIONS;
+use super::rehearsal::{NO_SLOT_LIMIT, PGOPTIONS};
 use super::{Contents, SHORT};
 use crate::datadir::contents::set_standby_signal;
 use crate::datadir::external_dirs::external_dirs;
@@ -10,7 +10,7 @@ use crate::sql::conninfo::quoted;
 use crate::sql::routes;
 use crate::wal::end::segment_name;
 use crate::wal::timelines::history_path;
-use crate::{Exchange, Postgres, PostgresError, Purpose, SideDir, Tablespace, binaries, files};
+use crate::{Exchange, InstanceKind, Postgres, PostgresError, Purpose, SideDir, Tablespace, binaries, files};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
 use tokio::sync::watch;
@@ -19,9 +19,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// pg_upgrade copies or links every file, and restores the schema.
-const UPGRADE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The file in retired data that says since when it is retired, in milliseconds since 1970.
 const RETIRED_AT: &str = "matriarch.retired";
@@ -141,16 +138,19 @@ impl UpgradeData {
         // The superuser's role stays as it is.
         let mut setup = self.postgres.setup().clone();
         setup.superuser.password = None;
-        let recovered = self.postgres.renewed(setup).recover(progress).await;
+        let recovered = self
+            .postgres
+            .renewed(setup)
+            .recover_as(InstanceKind::UpgradeCopy, progress)
+            .await;
         files::make_private_dir(&links, owner).and(recovered)
     }
 
     /// Makes this empty data directory a copy of `old`, a stopped server of an older version, whose files are linked: it cannot be used
-    /// any more. `options`: those of pg_upgrade. `progress` receives the present step.
+    /// any more. `progress` receives the present step.
     pub async fn upgrade_from(
         &self,
         old: &Postgres,
-        options: &[String],
         mut progress: impl FnMut(&str) + Send,
     ) -> Result<(), PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
@@ -158,7 +158,13 @@ impl UpgradeData {
         let place = &scratch.0;
         files::make_private_dir(place, owner)?;
         let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
-        let program = Program::new("pg_upgrade", UPGRADE)
+        let options = |postgres: &Postgres| {
+            let isolation = InstanceKind::UpgradeCopy.options(postgres.version().major);
+            Vec::from_iter(isolation.chain([NO_SLOT_LIMIT.to_owned()])).join(" ")
+        };
+        let program = Program::long("pg_upgrade")
+            .working_through(old.data_dir())
+            .working_through(self.postgres.data_dir())
             .within(place)
             .env("PGOPTIONS", PGOPTIONS)
             .arg("--link")
@@ -174,7 +180,8 @@ impl UpgradeData {
             .arg(self.postgres.data_dir())
             .arg("--socketdir")
             .arg(place)
-            .args(options.iter().cloned());
+            .arg(format!("--old-options={}", options(old)))
+            .arg(format!("--new-options={}", options(&self.postgres)));
         let mut last = Vec::new();
         let look = |line: &str| {
             progress(line);
@@ -230,7 +237,7 @@ impl UpgradeData {
     /// than the old version's. The server must be started once before it is copied: pg_resetwal leaves `wal_level` at `minimal`.
     pub async fn begin_timeline(&self, timeline: Timeline) -> Result<(), PostgresError> {
         let (control, owner) = (self.postgres.control().await?, self.postgres.owner());
-        let program = Program::new("pg_resetwal", super::LONG)
+        let program = Program::long("pg_resetwal")
             .args([
                 "-l",
                 &segment_name(timeline, control.checkpoint.0 + control.segment, control.segment),

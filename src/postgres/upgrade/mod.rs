@@ -27,9 +27,11 @@ pub use operator_files::OperatorFiles;
 pub use replication::{Begin, WorkerError};
 pub use schema::Schemas;
 
+use super::sql::connections::Connection;
 use super::sql::session::{refused, with_timeout};
-use super::{PostgresError, Session};
+use super::{PostgresError, Session, stall};
 use futures_util::future::try_join_all;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -37,7 +39,7 @@ use tokio_postgres::SimpleQueryMessage;
 pub const NAME: &str = "matriarch_upgrade";
 /// Timeout of a statement that does not wait for others.
 const SHORT: Duration = Duration::from_secs(20);
-/// Timeout of a statement that waits for other transactions, or reads every row.
+/// Timeout of a statement that waits for the transactions or locks of clients.
 const LONG: Duration = Duration::from_secs(3_600);
 
 /// Begins a transaction's statements: the users' triggers and event triggers must not write because of them.
@@ -109,13 +111,29 @@ impl Session {
         timeout: Duration,
     ) -> Result<Vec<Vec<String>>, PostgresError> {
         let work = async {
-            let live = match database {
-                Some(database) => self.connections.connect_to(database).await?,
-                None => self.connections.connect().await?.client,
-            };
+            let live = self.connect(database).await?;
             Ok(rows_of(&live.simple_query(sql).await.map_err(refused(what))?))
         };
         with_timeout(what, timeout, work).await
+    }
+
+    /// Like [`run_sql`](Self::run_sql), for statements whose duration depends on the data.
+    async fn run_long_sql(
+        &self,
+        database: Option<&str>,
+        what: &'static str,
+        sql: &str,
+    ) -> Result<Vec<Vec<String>>, PostgresError> {
+        let live = with_timeout(what, SHORT, Box::pin(self.connect(database))).await?;
+        let work = async { live.simple_query(sql).await.map_err(refused(what)) };
+        Ok(rows_of(&stall::watch_backends(what, &[&live], work).await?))
+    }
+
+    async fn connect(&self, database: Option<&str>) -> Result<Arc<Connection>, PostgresError> {
+        match database {
+            Some(database) => self.connections.connect_to(database).await,
+            None => Ok(self.connections.connect().await?.client),
+        }
     }
 
     /// Runs statements in each of these databases.
@@ -177,8 +195,10 @@ impl Contents {
             .await?;
             for step in steps {
                 let work = connection.run("analyze a table", &step);
-                match with_timeout("ANALYZE of a table", 24 * LONG, work).await {
-                    Err(why) if !connection.is_closed() => tracing::warn!("database {name}: {step}: {why}"),
+                match stall::watch_backends("analyze a table", &[&connection], work).await {
+                    Err(why @ PostgresError::Refused { .. }) if !connection.is_closed() => {
+                        tracing::warn!("database {name}: {step}: {why}");
+                    }
                     done => done?,
                 }
             }
@@ -205,7 +225,11 @@ impl Contents {
              EXECUTE format('TRUNCATE ONLY %s CASCADE', part); COMMIT; END LOOP; END $d$"
         );
         let what = "truncate the tables";
-        self.session.run_in_each(databases, what, &sql, LONG).await
+        in_each(databases, |(_, name)| {
+            self.session.run_long_sql(Some(name), what, &sql)
+        })
+        .await
+        .map(drop)
     }
 
     /// The values that a short query of one column finds in a database.

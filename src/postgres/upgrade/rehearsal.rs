@@ -2,62 +2,25 @@
 //! expressions that are computed for replicated rows.
 
 use super::{Contents, LONG, QUIET, Schemas, UpgradeData, rows_of};
+use crate::private::server::{Ending, PORT, PrivateServer};
 use crate::run::Program;
-use crate::server::shared_memory;
-use crate::sql::connections::Connection;
 use crate::sql::session::{refused, with_timeout};
-use crate::{Postgres, PostgresError, files};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use crate::{InstanceKind, Postgres, PostgresError, files};
 use postgres_protocol::escape::escape_literal;
-use std::path::PathBuf;
-use tokio::sync::Notify;
 use tokio_postgres::error::SqlState;
 
 /// Overrides what roles and databases set, for PostgreSQL's programs.
 pub(super) const PGOPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 \
      -c default_transaction_read_only=off -c local_preload_libraries=";
-/// A private server is unreachable, archives nothing, waits for no standby, and leaves the huge pages to the server that clients use.
-/// Versions before 17.6 refuse a limit for slots.
-const PRIVATE: [&str; 10] = [
-    "listen_addresses=",
-    "port=5432",
-    "external_pid_file=",
-    "archive_mode=off",
-    "synchronous_standby_names=",
-    "huge_pages=off",
-    "max_slot_wal_keep_size=-1",
-    "logging_collector=off",
-    "log_destination=stderr",
-    "lc_messages=C",
-];
+/// Before version 17.6, binary upgrade mode refuses a limit for slots.
+pub(super) const NO_SLOT_LIMIT: &str = "--max_slot_wal_keep_size=-1";
 /// Runs a query as the function's owner with the search path of a replication worker, and undoes its effects. Returns the error if a
 /// name is not found.
 const TRY: &str = "CREATE FUNCTION pg_temp.try(query text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = '' AS $f$ \
      BEGIN EXECUTE query; RAISE EXCEPTION 'undo'; \
      EXCEPTION WHEN undefined_function OR undefined_table OR undefined_object THEN RETURN SQLERRM; WHEN OTHERS THEN RETURN NULL; END $f$";
 
-/// A running server in binary upgrade mode, which only this daemon can reach and in which no background worker runs.
-pub struct PrivateServer {
-    socket_dir: PathBuf,
-    superuser: String,
-}
-
 impl PrivateServer {
-    async fn connect(&self, database: &str) -> Result<Connection, PostgresError> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(&self.socket_dir)
-            .user(&self.superuser)
-            .dbname(database)
-            .options(PGOPTIONS);
-        config
-            .connect(tokio_postgres::NoTls)
-            .await
-            .map(Connection::spawn)
-            .map_err(refused("connect"))
-    }
-
     /// Runs statements on a new connection, and returns the rows as text.
     pub(super) async fn rows(&self, database: &str, sql: &str) -> Result<Vec<Vec<String>>, PostgresError> {
         let messages = self.connect(database).await?.simple_query(sql).await;
@@ -97,12 +60,13 @@ impl UpgradeData {
                 Ok(())
             }
         };
-        match self.run_privately(&[], work).await {
+        match self.run_privately(InstanceKind::UpgradeTrial, &[], work).await {
             // With strict overcommit there may be no room for both; the other server stops before this one serves.
             Err(PostgresError::Program { why, .. })
                 if why.contains("could not map anonymous shared memory") =>
             {
-                self.run_privately(&["shared_buffers=128MB"], work).await
+                self.run_privately(InstanceKind::UpgradeTrial, &["--shared_buffers=128MB"], work)
+                    .await
             }
             done => done,
         }
@@ -111,7 +75,7 @@ impl UpgradeData {
     /// Starts the stopped server to read the objects of its databases.
     pub async fn schemas(&self) -> Result<Schemas, PostgresError> {
         let read = |server: PrivateServer| async move { server.schemas().await };
-        self.run_privately(&["fsync=off", "shared_buffers=128MB"], read)
+        self.run_privately(InstanceKind::UpgradeCopy, &["--fsync=off"], read)
             .await
     }
 
@@ -121,7 +85,8 @@ impl UpgradeData {
             self.postgres.programs(),
             &self.postgres.data_dir().join("pgsql_tmp.sql"),
         );
-        let dump = Program::new("pg_dumpall", LONG)
+        let dump = Program::long("pg_dumpall")
+            .waiting_up_to(LONG)
             .args([
                 "--binary-upgrade",
                 "--schema-only",
@@ -145,7 +110,7 @@ impl UpgradeData {
             .arg(file);
         programs.run(dump.env("PGOPTIONS", PGOPTIONS)).await?;
         let restore = |server: PrivateServer| async move {
-            let psql = Program::new("psql", LONG)
+            let psql = Program::long("psql").working_through(&server.data_dir)
                 .args([
                     "--no-psqlrc",
                     "--quiet",
@@ -154,7 +119,7 @@ impl UpgradeData {
                     "--output=/dev/null",
                     "--dbname=template1",
                 ])
-                .args(["--username", &server.superuser, "--host"])
+                .args(["--username", &server.postgres.setup().superuser.username, "--host"])
                 .arg(&server.socket_dir)
                 .arg("--file")
                 .arg(file)
@@ -165,74 +130,37 @@ impl UpgradeData {
                 .run(psql.env("PGOPTIONS", format!("{PGOPTIONS} -c client_min_messages=error")))
                 .await
         };
-        self.run_privately(&["fsync=off"], restore).await
+        self.run_privately(InstanceKind::UpgradeCopy, &["--fsync=off"], restore)
+            .await
     }
 
-    /// Starts the server with these further settings, does `work`, and shuts the server down.
+    /// Starts the server in binary upgrade mode with these further options, does `work`, and shuts the server down.
     async fn run_privately<T, F: Future<Output = Result<T, PostgresError>>>(
         &self,
-        settings: &[&str],
+        kind: InstanceKind,
+        options: &[&str],
         work: impl FnOnce(PrivateServer) -> F,
     ) -> Result<T, PostgresError> {
-        let (postgres, scratch, is_ready) = (&self.postgres, files::Temporary::new(), Notify::new());
-        let (dir, rules) = (postgres.data_dir(), scratch.0.join("pg_hba.conf"));
-        files::make_private_dir(&scratch.0, postgres.owner())?;
-        files::create(&rules, "local all all trust\n", postgres.owner())?;
-        // Before version 15, binary upgrade mode does not keep background workers from starting.
-        let workers = (postgres.version().major < 15).then_some("max_worker_processes=0");
-        let triggers = (postgres.version().major >= 17).then_some("event_triggers=off");
-        let program = Program::new("postgres", 2 * LONG)
-            .args(["-b", "-D"])
-            .arg(dir)
-            .arg(format!("--data-directory={}", dir.display()))
-            .arg(format!("--unix-socket-directories={}", scratch.0.display()))
+        let scratch = files::Temporary::new();
+        let rules = scratch.0.join("pg_hba.conf");
+        files::make_private_dir(&scratch.0, self.postgres.owner())?;
+        files::create(&rules, "local all all trust\n", self.postgres.owner())?;
+        let server = PrivateServer {
+            postgres: self.postgres.clone(),
+            kind,
+            data_dir: self.postgres.data_dir().to_owned(),
+            socket_dir: scratch.0.clone(),
+            port: PORT,
+        };
+        let program = server
+            .program()
+            .args(["-b", NO_SLOT_LIMIT])
             .arg(format!("--hba-file={}", rules.display()))
-            .args(
-                PRIVATE
-                    .iter()
-                    .chain(settings)
-                    .chain(&workers)
-                    .chain(&triggers)
-                    .map(|setting| format!("--{setting}")),
-            );
-        let mut fatal = None;
-        let look = |line: &str| {
-            fatal = fatal.take().or_else(|| {
-                Some(
-                    line.split_once("FATAL:  ")
-                        .or(line.split_once("PANIC:  "))?
-                        .1
-                        .to_owned(),
-                )
-            });
-            if line.ends_with("database system is ready to accept connections") {
-                is_ready.notify_one();
-            }
-        };
-        let mut outcome = None;
-        let client = async {
-            is_ready.notified().await;
-            let server = PrivateServer {
-                socket_dir: scratch.0.clone(),
-                superuser: postgres.setup().superuser.username.clone(),
-            };
-            outcome = Some(with_timeout("the work on a scratch instance", LONG, work(server)).await);
-            if let Ok(Some(pid)) = postgres.postmaster().running() {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGINT);
-            }
-            std::future::pending().await
-        };
-        let exited = tokio::select! {
-            exited = postgres.programs().watch(program, |_| (), look) => exited?,
-            never = client => never,
-        };
-        match outcome {
-            Some(done) if exited.success => done,
-            _ => {
-                shared_memory::free(dir);
-                Err(Program::failed("postgres", fatal.unwrap_or(exited.last_lines)))
-            }
-        }
+            .args(options);
+        let ended = server
+            .run(program, |_| (), Box::pin(work(server.clone())), Ending::Shutdown)
+            .await?;
+        ended.map_err(|exit| Program::failed("postgres", exit.why))?
     }
 }
 

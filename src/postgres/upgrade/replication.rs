@@ -288,7 +288,23 @@ impl Replication {
             most.min(i32::MAX.cast_unsigned()),
             escape_literal(&next)
         );
-        self.session.run_sql(None, what, &sql, LONG).await.map(drop)
+        self.session.run_long_sql(None, what, &sql).await.map(drop)
+    }
+
+    /// The [work](crate::stall::work_done) of the processes that send or apply the upgrade's changes of these databases.
+    pub async fn work_done(&self, databases: &[Database]) -> Result<u64, PostgresError> {
+        let sql = format!(
+            "SELECT pid, datname FROM pg_stat_activity WHERE pid IN (SELECT active_pid FROM pg_replication_slots WHERE {SLOTS} \
+             UNION SELECT pid FROM pg_stat_subscription WHERE subname LIKE '{NAME}%')"
+        );
+        let rows = self.rows(None, "list the replication processes", &sql).await?;
+        let wanted = rows
+            .iter()
+            .filter(|row| databases.iter().any(|(_, name)| Some(name) == row.last()));
+        Ok(wanted
+            .filter_map(|row| row.first()?.parse().ok())
+            .map(crate::stall::work_done)
+            .sum())
     }
 
     /// Ends every session but our own.

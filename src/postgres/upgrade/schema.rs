@@ -3,9 +3,9 @@
 //! Two versions print the same definition differently. So names, owners, privileges and columns are compared between the servers, and
 //! every definition with a record that its own server made when the two were known to be equal: before and after pg_upgrade.
 
-use super::rehearsal::PrivateServer;
-use super::{Contents, LONG, NAME, NEUTRAL, QUIET, SHORT, in_each, unquoted};
+use super::{Contents, NAME, NEUTRAL, QUIET, SHORT, in_each, unquoted};
 use crate::PostgresError;
+use crate::private::server::PrivateServer;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -371,7 +371,7 @@ impl Contents {
     async fn schema(&self, database: &str) -> Result<Schema, PostgresError> {
         let read = async |sql: String| {
             self.session
-                .run_sql(Some(database), "read the schema", &sql, LONG)
+                .run_long_sql(Some(database), "read the schema", &sql)
                 .await
         };
         let view = |row: Vec<String>| {

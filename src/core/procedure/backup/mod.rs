@@ -31,7 +31,7 @@ pub(super) fn phase(backup: &Backup) -> Phase {
         Some(_) => Phase {
             name: "expire",
             can_undo: false,
-            limit: Limit::Deadline(3_600),
+            limit: Limit::Progress,
         },
     }
 }
@@ -139,7 +139,7 @@ pub(super) fn advance(backup: &Backup, evidence: &Evidence<'_>) -> Result<Step, 
     })
 }
 
-/// Ends it after a timeout or a cancellation.
+/// Ends it after an error or a cancellation.
 pub(super) fn expire(backup: &Backup, why: &str) -> Step {
     Step::End(match &backup.label {
         None => Canceled(format!("no backup was taken: {why}")),

@@ -43,7 +43,7 @@ pub(super) fn phase(restore: &Restore) -> Phase {
         Archive => ("archive", Limit::Deadline(PATIENCE_S)),
         Prepare => ("prepare", Limit::Progress),
         Ready => ("ready", Limit::Operator),
-        Seal => ("seal", Limit::Deadline(600)),
+        Seal => ("seal", Limit::Progress),
         Cutover(_) => ("cutover", Limit::Deadline(600)),
         Exchange => ("exchange", Limit::Progress),
         Serving => ("serving", Limit::Operator),
@@ -413,13 +413,22 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
             Ready,
         )),
         (Seal, Some(why), _) => Ok(abandon(restore, &why.to_string())),
-        (Seal, ..) if progress.is_done => evidence.primary().map(|_| enter(restore, Cutover(state.epoch))),
+        (Seal, ..) if progress.is_done => match evidence.primary() {
+            Err(Waiting(why)) if evidence.elapsed_s() >= PATIENCE_S => Ok(abandon(restore, &why)),
+            primary => primary.map(|_| enter(restore, Cutover(state.epoch))),
+        },
         (Cutover(epoch), ..) if *epoch != state.epoch => Ok(abandon(
             restore,
             "the primary failed or was replaced during the cutover",
         )),
         (Cutover(_), ..) => Err(Waiting("the primary has not stopped".to_owned())),
-        (Exchange, ..) => evidence.primary().map(|_| exchanged(restore, state)).map_err(|Waiting(why)| if view.settings.synchronous_mode_strict { Waiting(format!("{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it off with `matriarch edit-config`")) } else { Waiting(why) }),
+        (Exchange, ..) => match evidence.primary() {
+            Err(Waiting(why)) if view.settings.synchronous_mode_strict => Err(Waiting(format!(
+                "{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it off with \
+                 `matriarch edit-config`"
+            ))),
+            primary => primary.map(|_| exchanged(restore, state)),
+        },
         (Serving, ..) => Err(Waiting(String::new())),
         (CleanUp(outcome), ..) => {
             for name in [member]

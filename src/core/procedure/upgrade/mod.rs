@@ -15,7 +15,7 @@
 //! | ready | an operator continues; back to prepare if a target instance stops replicating | back to prepare |
 //! | cutover | the stopped primary reports that its target has all commits | abandoned: it belongs to one epoch |
 //! | exchange | a primary of the other version accepts writes | the new primary has that version, too |
-//! | analyze | the primary has collected statistics | the new primary does that |
+//! | analyze | the primary has collected statistics, or has failed to permanently | the new primary does that |
 //! | cleanup | every member has removed its target, and the primary allows schema changes | the new primary does that |
 //!
 //! What each node does in these phases is decided in [`duty`].
@@ -248,7 +248,18 @@ pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step
         (Analyze, _) if on_primary()?.is_some_and(|progress| progress.is_done) => {
             Ok(finish(upgrade, evidence.view)?)
         }
-        (Analyze, _) => Err(Waiting(String::new())),
+        (Analyze, _) => match on_primary()?.and_then(|progress| progress.error.as_ref()) {
+            Some(Failure::Permanent(error)) => {
+                all_exchanged(upgrade, evidence.view)?;
+                let text = format!(
+                    "the cluster runs PostgreSQL {}, but its statistics are incomplete: {error}. Hint: run \
+                     `vacuumdb --all --analyze-only`, and take a full backup",
+                    upgrade.serving
+                );
+                Ok(enter(upgrade, CleanUp(Unverified(text))))
+            }
+            _ => Err(Waiting(String::new())),
+        },
         (CleanUp(outcome), _) => {
             let is_done = |name| evidence.progress(name).is_some_and(|progress| progress.is_done);
             let pending: Vec<_> = data_members(state)

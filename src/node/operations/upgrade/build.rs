@@ -7,11 +7,12 @@ use crate::node::auxiliary::{Auxiliary, Place};
 use crate::node::operations::blocking;
 use crate::node::random_run;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Failure, Lsn};
+use matriarch_core::cluster::{Failure, Lsn, permanent};
 use matriarch_core::procedure::upgrade::duty::{Resume, Stage, TargetOutcome};
 use matriarch_core::procedure::upgrade::first_timeline;
 use matriarch_postgres::{
-    Begin, Database, Postgres, PostgresError, ServerConf, UpgradeData, recovery_parameters, tablespaces,
+    Begin, Database, Postgres, PostgresError, ServerConf, UpgradeData, recovery_parameters, stall,
+    tablespaces,
 };
 use matriarch_watch::Latest;
 use std::time::Duration;
@@ -77,7 +78,7 @@ impl Target {
     /// Among others, a permanent one with PostgreSQL's message if a change cannot be applied.
     pub(super) async fn why_behind(
         &self,
-        instance: &Auxiliary,
+        instance: &mut Auxiliary,
         databases: &[Database],
     ) -> Result<Option<String>, Failure> {
         let (since_ms, target) = (clock::wall_ms(), instance.ops.session.replication());
@@ -87,13 +88,34 @@ impl Target {
             .send_heartbeat(&target, databases, random_run(), HEARTBEAT_WAIT)
             .await?;
         let Some((_, name)) = late.first() else {
+            instance.catch_up = stall::Tracker::default();
             return Ok(None);
         };
         let behind = format!(
             "PostgreSQL {} has not received the latest changes of database {name}",
             self.upgrade.target
         );
-        self.with_worker_error(behind, instance, since_ms).await.map(Some)
+        let behind = self.with_worker_error(behind, instance, since_ms).await?;
+        self.require_progress(instance, &late, &behind).await?;
+        Ok(Some(behind))
+    }
+
+    /// Fails permanently if the replication of these databases, which is incomplete as `state` describes, has stalled.
+    pub(super) async fn require_progress(
+        &self,
+        instance: &mut Auxiliary,
+        databases: &[Database],
+        state: &str,
+    ) -> Result<(), Failure> {
+        let sent = self.session.replication().work_done(databases).await?;
+        let applied = instance.ops.session.replication().work_done(databases).await?;
+        if instance.catch_up.observe(sent + applied, clock::now()) >= stall::LIMIT {
+            return Err(permanent!(
+                "replication has made no progress for {} s: {state}",
+                stall::LIMIT.as_secs()
+            ));
+        }
+        Ok(())
     }
 
     /// Adds the last error of a replication worker since this time to a description; a permanent error is returned as such.
@@ -221,21 +243,10 @@ impl Target {
         self.handle.say(step);
         let (from, to) = (self.place_of_copy()?, self.place()?);
         let (old, new) = (from.postgres()?, to.postgres()?);
-        let mut options = Vec::new();
-        for (place, postgres, which) in [(&from, &old, "old"), (&to, &new, "new")] {
+        for (place, postgres) in [(&from, &old), (&to, &new)] {
             let mut conf = self.conf_of(place, postgres).await?;
             conf.hba = Some(vec!["local all all trust".to_owned()]);
             postgres.conf().write(&conf).await?;
-            // Whatever ALTER SYSTEM says: nothing is archived, and neither a worker nor a trigger writes to a table. Versions before 17.6
-            // refuse a limit for slots.
-            let triggers = if postgres.version().major >= 17 {
-                " -c event_triggers=off"
-            } else {
-                ""
-            };
-            options.push(format!(
-                "--{which}-options=-c archive_mode=off -c shared_buffers=128MB -c max_worker_processes=0 -c max_slot_wal_keep_size=-1{triggers}"
-            ));
         }
         let show = |line: &str| {
             if let Some((part, _)) = line
@@ -245,7 +256,7 @@ impl Target {
                 self.handle.detail(part.to_lowercase());
             }
         };
-        match UpgradeData::of(&new).upgrade_from(&old, &options, show).await {
+        match UpgradeData::of(&new).upgrade_from(&old, show).await {
             // What pg_upgrade objects to is in the schema or the installation, and every attempt takes a full copy.
             Err(why @ PostgresError::Program { .. }) => return Err(Failure::permanent(why)),
             done => done?,

@@ -63,21 +63,27 @@ impl Target {
     /// Records the end of a refill once every table has been copied.
     pub(super) async fn await_copy(
         &self,
-        instance: &Auxiliary,
+        instance: &mut Auxiliary,
         databases: &[Database],
     ) -> Result<TargetOutcome, Failure> {
         let session = &instance.ops.session;
         let (copied, all) = session.replication().copied_tables(databases).await?;
         let step = "preparing the rollback: copying the rows".to_owned();
-        self.handle.say(
-            self.with_worker_error(step, instance, clock::wall_ms().saturating_sub(ERROR_AGE_MS))
-                .await?,
-        );
+        let step = self
+            .with_worker_error(step, instance, clock::wall_ms().saturating_sub(ERROR_AGE_MS))
+            .await?;
+        self.handle.say(&step);
         self.handle.detail(format!("{copied} of {all} tables"));
+        // The worker of a small table can finish between two measurements.
+        if std::mem::replace(&mut instance.copied_tables, copied) != copied {
+            instance.catch_up = Default::default();
+        }
         if copied < all {
+            self.require_progress(instance, databases, &step).await?;
             return Ok(TargetOutcome::Waits);
         }
         session.contents().analyze(databases).await?;
+        instance.catch_up = Default::default();
         self.record_copy(Stage::Follows, None)?;
         Ok(TargetOutcome::Done)
     }

@@ -1,0 +1,133 @@
+//! The limit of all work whose duration depends on the data: it fails when it stalls, never for its duration.
+//!
+//! Progress is the I/O and the CPU time of the processes that do the work, so it needs no cooperation from them.
+
+use crate::server::processes::{child_ids, stat};
+use crate::sql::connections::Connection;
+use crate::sql::session::{STATEMENT_TIMEOUT, with_timeout};
+use crate::{PostgresError, files};
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// How long work may make no progress. Its legitimate waits, as for a checkpoint, are shorter.
+pub const LIMIT: Duration = Duration::from_secs(15 * 60);
+/// How often within the limit it is measured.
+const SAMPLES: u32 = 30;
+/// The least work that counts as progress: one MiB, or one second of CPU time. Keepalive messages and polling take less.
+const PROGRESS: u64 = 1 << 20;
+
+/// The last progress of some work.
+#[derive(Debug, Default)]
+pub struct Tracker(Option<(u64, Moment)>);
+
+impl Tracker {
+    /// Records a sum of [`work_done`], and returns the time since the last progress.
+    pub fn observe(&mut self, work: u64, now: Moment) -> Duration {
+        self.0.take_if(|(before, _)| before.abs_diff(work) >= PROGRESS);
+        let (_, since) = self.0.get_or_insert((work, now));
+        Duration::from_millis(now.since(*since))
+    }
+}
+
+/// A counter of the work that a process and its descendants have done; only a change is meaningful.
+pub fn work_done(pid: i32) -> u64 {
+    /// The fields with the CPU time of the process and of its children that have exited.
+    const CPU_FIELDS: std::ops::Range<usize> = 11..15;
+    own_work(&pid.to_string(), CPU_FIELDS) + child_ids(pid).into_iter().map(work_done).sum::<u64>()
+}
+
+/// `entry` is a directory in /proc.
+fn own_work(entry: &str, cpu_fields: std::ops::Range<usize>) -> u64 {
+    const TICKS_PER_SECOND: u64 = 100;
+    let number = |text: &str| text.trim().parse::<u64>().ok();
+    let io = std::fs::read_to_string(format!("/proc/{entry}/io")).unwrap_or_default();
+    let moved = io
+        .lines()
+        .filter_map(|line| line.strip_prefix("rchar:").or(line.strip_prefix("wchar:")));
+    let bytes: u64 = moved.filter_map(number).sum();
+    let ticks: u64 = stat(entry)
+        .get(cpu_fields)
+        .unwrap_or_default()
+        .iter()
+        .filter_map(|field| number(field))
+        .sum();
+    bytes + ticks * PROGRESS / TICKS_PER_SECOND
+}
+
+/// Returns when `measure` has shown no progress for `limit`. It returns `None` while no work is expected.
+pub(crate) async fn detected(limit: Duration, measure: impl Fn() -> Option<u64>) {
+    let mut tracker = Tracker::default();
+    loop {
+        tokio::time::sleep(limit / SAMPLES).await;
+        match measure() {
+            Some(work) if tracker.observe(work, clock::now()) >= limit => return,
+            Some(_) => {}
+            None => tracker = Tracker::default(),
+        }
+    }
+}
+
+/// Awaits `work` for as long as `measure` shows progress.
+pub async fn watch<T, E: From<PostgresError>>(
+    what: &'static str,
+    measure: impl Fn() -> u64,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    tokio::select! {
+        result = work => result,
+        () = detected(LIMIT, move || Some(measure())) => Err(PostgresError::Stalled { what }.into()),
+    }
+}
+
+/// Awaits statements on these connections to local servers, for as long as their backends make progress.
+pub(crate) async fn watch_backends<T>(
+    what: &'static str,
+    connections: &[&Connection],
+    work: impl Future<Output = Result<T, PostgresError>>,
+) -> Result<T, PostgresError> {
+    let mut pids: Vec<i32> = Vec::new();
+    for connection in connections {
+        let pid = connection.value(what, "SELECT pg_catalog.pg_backend_pid()", &[]);
+        pids.push(with_timeout("identifying a backend", 4 * STATEMENT_TIMEOUT, pid).await?);
+    }
+    watch(what, || pids.iter().copied().map(work_done).sum(), Box::pin(work)).await
+}
+
+/// Runs file operations on another thread, and awaits them for as long as that makes progress. They cannot be canceled.
+pub(crate) async fn watch_blocking<T: Send + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
+) -> Result<T, PostgresError> {
+    /// The times of children belong to the whole daemon.
+    const CPU_FIELDS: std::ops::Range<usize> = 11..13;
+    let thread = Arc::new(OnceLock::new());
+    let watched = thread.clone();
+    let running = files::run_blocking(move || {
+        thread.get_or_init(|| format!("self/task/{}", nix::unistd::gettid()));
+        work()
+    });
+    watch(
+        what,
+        || watched.get().map_or(0, |entry| own_work(entry, CPU_FIELDS)),
+        running,
+    )
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_work_adds_up_to_progress_but_polling_does_not() {
+        let stalls_at = |bytes_per_minute: u64| {
+            let mut tracker = Tracker::default();
+            (0..10_000)
+                .find(|minute| tracker.observe(minute * bytes_per_minute, Moment(minute * 60_000)) >= LIMIT)
+        };
+        assert_eq!(stalls_at(100_000), None);
+        assert_eq!(stalls_at(10_000), Some(15));
+    }
+}
