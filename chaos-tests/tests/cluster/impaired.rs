@@ -226,3 +226,27 @@ async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
         .await;
     cluster.await_primary(RETURN_S, |node| node != primary).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_checkpointer_is_reported_and_resumed() {
+    let cluster = TestCluster::start(1, Options::long_lease().with("primary_hang_timeout: 0")).await;
+    let server = &cluster.nodes[0].postgres;
+    let checkpointer = server.checkpointer_pid();
+    processes::freeze(checkpointer);
+    let text = await_condition(&cluster, 0, 1, Code::ProcessSuspended).await;
+    assert!(
+        text.contains(&format!("checkpointer (PID {checkpointer})")),
+        "{text}"
+    );
+    cluster.configure(0, r#"{"primary_hang_timeout": 10}"#).await;
+    cluster
+        .until("a checkpoint", RETURN_S, async || {
+            server.sql("CHECKPOINT").await.is_ok()
+        })
+        .await;
+    assert_eq!(
+        server.checkpointer_pid(),
+        checkpointer,
+        "the server was restarted"
+    );
+}

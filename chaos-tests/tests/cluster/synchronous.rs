@@ -243,7 +243,8 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
     let clients = Clients::start(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let other = cluster.others(primary)[0];
-    // A checkpoint of a large database takes minutes.
+    // The daemon would otherwise resume the checkpointer, which stands in for a long checkpoint.
+    cluster.configure(primary, r#"{"primary_hang_timeout": 0}"#).await;
     let checkpointer = cluster.nodes[primary].postgres.checkpointer_pid();
     processes::freeze(checkpointer);
     cluster.nodes[primary].kill_daemon();

@@ -6,6 +6,7 @@ use matriarch_chaos::chaos::network::{Direction, Port};
 use matriarch_chaos::chaos::testbed::{Profile, Tool, in_testbed, in_testbed_with};
 use matriarch_chaos::oracle;
 use matriarch_chaos::writer::{self, Writer};
+use matriarch_core::cluster::{Code, Severity};
 use std::time::Duration;
 
 const HEALTH_S: u64 = 120;
@@ -93,6 +94,47 @@ fn an_impaired_standby_loses_its_roles_and_does_not_affect_the_primary() {
     survives(
         Tool::Disk,
         &[Fault::HungProxy, Fault::LossyLeader, Fault::HungStandbyDisk],
+    );
+}
+
+#[test]
+fn an_unreachable_virtual_ip_is_still_reported_after_the_standbys_have_restarted() {
+    let profile = Profile::Production {
+        has_standby_site: false,
+    };
+    let options = Options::synchronous("quorum");
+    in_testbed_with(
+        profile,
+        options,
+        "a silent link",
+        Some(Tool::Production),
+        async |testbed| {
+            testbed.start_with_stanza().await.unwrap();
+            let cluster = &mut testbed.cluster;
+            let primary = cluster.await_primary(HEALTH_S, |_| true).await;
+            let is_measured = async || {
+                let all = cluster.nodes[primary].rest.conditions().await;
+                all.is_some_and(|all| all.iter().all(|it| it.code != Code::NotMeasured))
+            };
+            cluster
+                .until("the first measurements", HEALTH_S, is_measured)
+                .await;
+            testbed.network.set_client_traffic(primary, false).unwrap();
+            for standby in cluster.others(primary) {
+                cluster.nodes[standby].terminate();
+                cluster.nodes[standby].await_exit().await;
+                cluster.nodes[standby].start();
+                cluster.await_streaming(standby, HEALTH_S).await;
+            }
+            let both_report = async || {
+                let all = cluster.nodes[primary].rest.conditions().await.unwrap_or_default();
+                all.iter()
+                    .any(|it| it.code == Code::ClientLinkDown && it.severity == Severity::Critical)
+            };
+            cluster
+                .until("both standbys report the virtual IP", HEALTH_S, both_report)
+                .await;
+        },
     );
 }
 
