@@ -8,7 +8,7 @@ use super::postgres::Proc;
 use super::world::World;
 use super::{daemon, faults, restore, server, site, streams, upgrade};
 use matriarch_core::cluster::{Epoch, Failure, Lsn, Promise, Timeline, WalEnd};
-use matriarch_core::node::{DesiredConfig, Operation, OperationResult, Slot, Stop};
+use matriarch_core::node::{Cutover, DesiredConfig, Operation, OperationResult, Slot, Stop};
 use matriarch_core::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
 
@@ -91,8 +91,14 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             ),
         },
         Operation::Rewind { from, .. } => rewound(world, n, place_of(&from.host)),
-        Operation::ChangeVersion { change, .. } => upgrade::change_version(world, n, id, change, stage),
-        Operation::StopForRestore(epoch) => restore::stop(world, n, id, *epoch, stage),
+        Operation::Cutover {
+            cutover: Cutover::Upgrade(change),
+            ..
+        } => upgrade::change_version(world, n, id, change, stage),
+        Operation::Cutover {
+            cutover: Cutover::Restore(epoch),
+            ..
+        } => restore::stop(world, n, id, *epoch, stage),
         Operation::MoveData(step) => restore::move_data(world, n, id, *step),
         Operation::Target(work) => upgrade::work(world, n, id, work),
         Operation::Exchange(since) => upgrade::exchange(world, n, id, *since, stage),

@@ -58,6 +58,52 @@ async fn find(cluster: &TestCluster, operation: &str, table: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_cutover_keeps_the_primary_and_the_copy_and_a_rollback_needs_one_request() {
+    const ROWS: &str = "SELECT count(*) FROM t";
+    let mut options = Options::synchronous("quorum");
+    options.postgresql = "  before_stop: sh {dir}/before-stop\n".to_owned();
+    let mut cluster = TestCluster::new(3, options);
+    cluster.use_repository(None);
+    let primary = start(&mut cluster).await;
+    let node = &cluster.nodes[primary];
+    cluster
+        .sql("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY)")
+        .await;
+    cluster.sql("SELECT pg_create_restore_point('empty')").await;
+    cluster.sql("INSERT INTO t VALUES (1)").await;
+    node.command("restore --to empty --no-cutover --force").await;
+
+    // The repository fails just when the primary stops.
+    let archive = cluster.dir().join("repository/archive");
+    let script = node.dir.join("before-stop");
+    std::fs::write(&script, format!("mv {0} {0}.away", archive.display())).unwrap();
+    run(&cluster, primary, 1, &["restore", "cutover", "--force"]).await;
+    std::fs::write(&script, "").unwrap();
+    std::fs::rename(archive.with_extension("away"), &archive).unwrap();
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    let output = run(&cluster, primary, 1, &["procedure", "watch"]).await;
+    assert!(
+        output.contains("did not complete") && !output.contains("made again"),
+        "{output}"
+    );
+    expect_everywhere(&cluster, ROWS, "1").await;
+
+    node.command("restore cutover --force").await;
+    expect_everywhere(&cluster, ROWS, "0").await;
+    let (status, text) = node
+        .rest
+        .request("POST", "/restore", r#"{"action": "rollback"}"#)
+        .await;
+    assert_eq!(status, 202, "{text}");
+    cluster
+        .until("the end of the rollback", RETURN_S, async || {
+            phase(&cluster).await.as_deref() == Some("")
+        })
+        .await;
+    expect_everywhere(&cluster, ROWS, "1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
     if plain::major() >= 19 {
         matriarch_chaos::skipped!("from PostgreSQL 19 on, a promotion waits for a suspended checkpointer");
@@ -66,6 +112,8 @@ async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
     let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
     cluster.use_repository(None);
     let old = start(&mut cluster).await;
+    // The daemon would otherwise resume the checkpointer, which stands in for a long checkpoint.
+    cluster.configure(old, r#"{"primary_hang_timeout": 0}"#).await;
     let standbys = cluster.others(old).into_iter();
     let checkpointers: Vec<_> = standbys
         .flat_map(|standby| cluster.nodes[standby].postgres.processes())

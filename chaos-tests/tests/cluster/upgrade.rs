@@ -411,10 +411,15 @@ async fn rollback_is_possible_again_after_a_failover() {
     let Some((mut cluster, operator, new)) = upgradable(options).await else {
         return;
     };
+    let recovered = |node: &matriarch_chaos::Node| node.dir.join("etc/recovered");
     for node in &cluster.nodes {
         include_settings(
             &node.dir.join("etc"),
-            &format!("data_directory = '{}'\n", node.data_dir().display()),
+            &format!(
+                "data_directory = '{}'\nrecovery_end_command = 'touch {}'\n",
+                node.data_dir().display(),
+                recovered(node).display()
+            ),
         );
     }
     let tables = "CREATE TABLE parent (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, r text); INSERT INTO parent (r) VALUES (chr(228)); \
@@ -424,6 +429,10 @@ async fn rollback_is_possible_again_after_a_failover() {
     query(&cluster, "CREATE EXTENSION citext").await;
     let clients = Clients::start(&cluster).await;
     operator.run(&format!("start --to {new}")).await;
+    assert!(
+        !cluster.nodes.iter().any(|node| recovered(node).exists()),
+        "a private instance ran the operator's command"
+    );
     let address = format!(
         "host={} port=5000 user=postgres password={PASSWORD}",
         cluster.nodes[0].ip

@@ -337,6 +337,11 @@ impl State {
             .any(|(_, restore)| restore.phase == RestorePhase::Cutover(self.epoch))
     }
 
+    /// Whether the cutover of an upgrade or a restore ends the current epoch.
+    pub fn is_cutting_over(&self) -> bool {
+        self.cutover().is_some() || self.is_stopping_for_restore()
+    }
+
     /// The timeline that the last restore or rollback of the whole cluster began.
     pub fn last_restore(&self) -> Option<&Promotion> {
         self.timelines

@@ -102,12 +102,10 @@ pub enum Duty {
     StepDown(Epoch),
     /// Stop cleanly as primary of this epoch, to follow the primary of another cluster.
     Demote(Epoch),
-    /// Stop as primary of this epoch once the target instance has everything, which then goes on (major upgrade).
-    ChangeVersion(Epoch),
+    /// Prepare the cutover of an upgrade or a restore as primary of this epoch, then stop for it.
+    Cutover(Epoch),
     /// Exchange the data of the two servers: the second one has the agreed data.
     Exchange,
-    /// Stop cleanly as primary of this epoch, with all WAL archived, for the cutover of a restore.
-    StopForRestore(Epoch),
     /// Move data into or out of the data directory for a restore.
     MoveData(crate::cluster::DataMove),
     /// Stop PostgreSQL at once: it may not be primary.

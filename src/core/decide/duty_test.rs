@@ -61,7 +61,7 @@ let now = scenario.now;
                 prop_assert_eq!(scenario.state.primacy.fencing(), Some(epoch));
                 prop_assert!(local.running.is_none(), "promised while a primary of its own may run");
             }
-            Duty::ChangeVersion(_) | Duty::Exchange | Duty::StopForRestore(_) | Duty::MoveData(_) => prop_assert!(false, "no procedure is under way"),
+            Duty::Cutover(_) | Duty::Exchange | Duty::MoveData(_) => prop_assert!(false, "no procedure is under way"),
             Duty::Wait(_) | Duty::Fence(_) | Duty::StandbyWithoutUpstream | Duty::Withdraw(_) => {}
         }
         let why = "it was taken out";

@@ -176,10 +176,10 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         if test == Test::DataDisk && view.holding().is_some_and(|primary| !is_stuck(&primary.report)) {
             return Err(refusal!("it still commits, and its last commits could be lost"));
         }
-        let is_cutting_over = state.cutover().is_some() || state.is_stopping_for_restore();
         let is_ready = |report: &&Report| {
             test != Test::ClientLink
-                || !is_cutting_over && switchover::choose_candidate(view, Some(report.member())).is_ok()
+                || !state.is_cutting_over()
+                    && switchover::choose_candidate(view, Some(report.member())).is_ok()
         };
         let reports = candidates(view)
             .into_iter()

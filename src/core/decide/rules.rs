@@ -646,7 +646,7 @@ fn await_promotion(view: &View<'_>) -> Option<Verdict> {
         && !matches!(postgres.state, PostgresState::Starting | PostgresState::Stopping)
         && !view.state.primacy.is_standby()
         // It has begun its epoch, and is stopped for an upgrade or a restore.
- && view.state.cutover().is_none() && !view.state.is_stopping_for_restore();
+        && !view.state.is_cutting_over();
     let waits = received.report.awaits_lease || is_late;
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())

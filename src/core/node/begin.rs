@@ -10,7 +10,7 @@ use super::data::{DataCopy, DataDirStatus};
 use super::next::Step;
 use super::observation::Observation;
 use super::operation::Kind;
-use super::operation::{Before, DesiredConfig, Operation, Running, Slot, Stop};
+use super::operation::{Before, Cutover, DesiredConfig, Operation, Running, Slot, Stop};
 use super::role::LocalRole;
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
@@ -162,22 +162,25 @@ impl Core {
                 self.actions.info(format!("copying the data from {place}: {why}"));
                 self.replace_data(DataOperation::Clone, *copy);
             }
-            Operation::ChangeVersion { .. } => {
-                self.actions
-                    .info("starting the cutover to the other major version; clients must wait");
-                self.server.trouble = Some("was stopped for the upgrade".to_owned());
+            Operation::Cutover { cutover, .. } => {
+                let (message, trouble) = match cutover {
+                    Cutover::Upgrade(_) => (
+                        "starting the cutover to the other major version; clients must wait",
+                        "was stopped for the upgrade",
+                    ),
+                    Cutover::Restore(_) => (
+                        "stopping PostgreSQL for the cutover of a restore",
+                        "was stopped for the cutover of a restore",
+                    ),
+                };
+                self.actions.info(message);
+                self.server.trouble = Some(trouble.to_owned());
+                // If the cutover is abandoned, a failover would void the target instance or the copy.
                 self.server.restarts_in_place = self.role.epoch();
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
                 self.replication.configured = None;
-            }
-            Operation::StopForRestore(_) => {
-                self.actions
-                    .info("stopping PostgreSQL for the cutover of a restore");
-                self.server.trouble = Some("was stopped for the cutover of a restore".to_owned());
-                self.abort(Slot::Proof);
-                self.callbacks.expect_stop(false);
             }
             Operation::MoveData(step) => self.begin_move(*step, observed),
             Operation::Exchange(_) => {

@@ -68,20 +68,10 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
         evaluate: Core::await_failsafe_promise,
     },
     DutyRule {
-        name: "upgrade-cutover",
-        description: "The cutover of a major upgrade has begun: the primary stops for its target instance.",
+        name: "cutover",
+        description: "The cutover of an upgrade or a restore has begun: the primary prepares it, and stops.",
         evaluate: |_, observed, agreed| match agreed {
-            Duty::Serve(epoch) if observed.state.cutover().is_some() => Some(Duty::ChangeVersion(*epoch)),
-            _ => None,
-        },
-    },
-    DutyRule {
-        name: "restore-cutover",
-        description: "The cutover of a restore has begun: the primary archives its WAL and stops.",
-        evaluate: |_, observed, agreed| match agreed {
-            Duty::Serve(epoch) if observed.state.is_stopping_for_restore() => {
-                Some(Duty::StopForRestore(*epoch))
-            }
+            Duty::Serve(epoch) if observed.state.is_cutting_over() => Some(Duty::Cutover(*epoch)),
             _ => None,
         },
     },

@@ -281,9 +281,7 @@ impl Core {
                 self.actions.call_back(due);
             }
             Operation::MoveData(step) => self.on_moved(*step),
-            Operation::Stop(_) | Operation::ChangeVersion { .. } | Operation::StopForRestore(_) => {
-                self.data.set_end(None, observed.now)
-            }
+            Operation::Stop(_) | Operation::Cutover { .. } => self.data.set_end(None, observed.now),
             Operation::Exchange(_) => {
                 self.on_exchanged();
                 self.server.trouble = None;
@@ -379,7 +377,7 @@ impl Core {
                 }
                 self.end_restart(Some(why));
             }
-            Operation::ChangeVersion { .. } if observed.guard.postmaster.is_some() => {
+            Operation::Cutover { .. } if observed.guard.postmaster.is_some() => {
                 self.server.restarts_in_place = None
             }
             Operation::Configure { .. } => self.replication.configured = None,

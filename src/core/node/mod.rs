@@ -76,7 +76,7 @@ pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
 pub use operation::{
-    Before, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, TargetWork, VersionChange,
+    Before, Cutover, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, TargetWork, VersionChange,
 };
 pub use primary::Primary;
 pub use report::info;
@@ -665,12 +665,9 @@ impl Core {
     fn is_serving(&self) -> bool {
         match self.duty {
             Duty::Serve(epoch) => self.requests.restarts_after() != Some(epoch),
-            Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_) => {
+            Duty::StepDown(_) | Duty::Cutover(_) => {
                 let running = self.operations.main();
-                !matches!(
-                    running,
-                    Some(Operation::Stop(_) | Operation::ChangeVersion { .. } | Operation::StopForRestore(_))
-                )
+                !matches!(running, Some(Operation::Stop(_) | Operation::Cutover { .. }))
             }
             _ => false,
         }

@@ -3,7 +3,7 @@
 use super::Core;
 use super::data::DataDirStatus;
 use super::observation::Observation;
-use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
+use super::operation::{Before, Cutover, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{due_sync_proof, wanted};
 use super::role::LocalRole;
 use super::upstream::Upstream;
@@ -51,7 +51,10 @@ impl Core {
             return Vec::new();
         }
         let fences = match self.operations.main() {
-            Some(Operation::StopForRestore(_)) => self.process(observed) == Process::Down,
+            Some(Operation::Cutover {
+                cutover: Cutover::Restore(_),
+                ..
+            }) => self.process(observed) == Process::Down,
             other => matches!(other, Some(Operation::Fence(_))),
         };
         if let Duty::Fence(why) = &self.duty {
@@ -134,11 +137,7 @@ impl Core {
             self.slots.forget();
         }
         // A stop that was called off needs a checkpoint of its own when it is asked for again.
-        if !matches!(
-            self.duty,
-            Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_)
-        ) && self.requests.restart.is_none()
-        {
+        if !matches!(self.duty, Duty::StepDown(_) | Duty::Cutover(_)) && self.requests.restart.is_none() {
             self.role.forget_prepared_stop();
             self.abort(Slot::Checkpoint);
         }
@@ -275,9 +274,8 @@ impl Core {
             } => vec![self.become_primary(observed, *epoch, *origin, *timeline)],
             Duty::Serve(epoch) => self.serve(observed, *epoch),
             Duty::StepDown(epoch) => self.switch_over(observed, *epoch),
-            Duty::ChangeVersion(epoch) => self.change_version(observed, *epoch),
+            Duty::Cutover(epoch) => self.cut_over(observed, *epoch),
             Duty::Exchange => self.exchange(observed),
-            Duty::StopForRestore(epoch) => self.stop_for_restore(observed, *epoch),
             Duty::Demote(_) => vec![Step::Begin(Operation::Stop(Stop::Demoted))],
             Duty::Withdraw(why) => self.stop_first(observed, Some(why.clone())).into_iter().collect(),
             Duty::Promise(epoch) => self.promise(observed, *epoch).into_iter().collect(),
@@ -413,12 +411,7 @@ impl Core {
     }
 
     /// Serves while the checkpoint before a stop is written.
-    pub(super) fn serve_and_prepare(
-        &self,
-        observed: &Observation,
-        epoch: Epoch,
-        before: Before,
-    ) -> Vec<Step> {
+    fn serve_and_prepare(&self, observed: &Observation, epoch: Epoch, before: Before) -> Vec<Step> {
         let checkpoint = self.checkpoint_before(observed, epoch, before).map(Step::Begin);
         checkpoint
             .into_iter()
@@ -458,28 +451,24 @@ impl Core {
         }))]
     }
 
-    /// Serves until both servers have written a checkpoint, then has the second one take over.
-    fn change_version(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
-        let Some(upgrade) = observed.state.cutover() else {
-            return Vec::new();
-        };
+    /// Serves until the cutover is prepared, then stops for it.
+    fn cut_over(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
         let wanted = self.configuration(observed, None);
-        let settings = &wanted.settings;
-        let change = VersionChange {
-            epoch,
-            upgrade: Box::new(upgrade.clone()),
-            settings: settings.clone(),
-            slots: self.slots.needed(observed, true).keep,
-            standbys: standbys_needed(&observed.state, settings),
+        let cutover = match observed.state.cutover() {
+            Some(upgrade) => Cutover::Upgrade(VersionChange {
+                epoch,
+                upgrade: Box::new(upgrade.clone()),
+                settings: wanted.settings.clone(),
+                slots: self.slots.needed(observed, true).keep,
+                standbys: standbys_needed(&observed.state, &wanted.settings),
+            }),
+            None => Cutover::Restore(epoch),
         };
         if !self.may_stop() {
-            return self.serve_and_prepare(observed, epoch, Before::ChangeVersion(change));
+            return self.serve_and_prepare(observed, epoch, Before::Cutover(cutover));
         }
-        let is_due = self.retries.may(Kind::ChangeVersion, observed.now);
-        is_due
-            .then_some(Step::Begin(Operation::ChangeVersion { change, wanted }))
-            .into_iter()
-            .collect()
+        let is_due = self.retries.may(Kind::Cutover, observed.now);
+        Vec::from_iter(is_due.then_some(Step::Begin(Operation::Cutover { cutover, wanted })))
     }
 
     fn exchange(&self, observed: &Observation) -> Vec<Step> {

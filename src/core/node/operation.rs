@@ -119,9 +119,16 @@ pub enum Before {
     Restart,
     /// `switchover` or `failover`, and the next primary.
     Switchover(&'static str, MemberName),
-    /// Its target instance takes over.
-    ChangeVersion(VersionChange),
-    /// The cutover of a restore, in this epoch.
+    /// Other data replaces its own.
+    Cutover(Cutover),
+}
+
+/// What replaces the primary's data.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Cutover {
+    /// The target instance of an upgrade or of its rollback.
+    Upgrade(VersionChange),
+    /// The copy of a restore, which ends this epoch.
     Restore(Epoch),
 }
 
@@ -319,17 +326,15 @@ pub enum Operation {
         /// Why it is needed.
         why: String,
     },
-    /// Stop the primary of this epoch once its target instance has everything, and have that one take over (major upgrade).
-    ChangeVersion {
-        /// How.
-        change: VersionChange,
+    /// Stop the primary, and have the cluster agree that other data replaces its own.
+    Cutover {
+        /// Which data.
+        cutover: Cutover,
         /// The primary's configuration.
         wanted: DesiredConfig,
     },
     /// Exchange the data directories of the two instances, in this generation of the upgrade.
     Exchange(Revision),
-    /// Stop the primary of this epoch with all WAL archived, and have the cluster agree on the cutover of a restore.
-    StopForRestore(Epoch),
     /// Move data into or out of the data directory for a restore.
     MoveData(DataMove),
     /// Work on the target instance only.
@@ -369,9 +374,8 @@ impl Operation {
                 | Self::RestartStandby { .. }
                 | Self::RestartForParameters(_)
                 | Self::CopySlots { .. }
-                | Self::ChangeVersion { .. }
+                | Self::Cutover { .. }
                 | Self::Exchange(_)
-                | Self::StopForRestore(_)
                 | Self::MoveData(_)
         )
     }
@@ -385,9 +389,8 @@ impl Operation {
                 | Self::Inspect { .. }
                 | Self::ReadEnd { .. }
                 | Self::Resume { .. }
-                | Self::ChangeVersion { .. }
+                | Self::Cutover { .. }
                 | Self::Exchange(_)
-                | Self::StopForRestore(_)
                 | Self::MoveData(_)
         )
     }
@@ -445,9 +448,8 @@ impl Operation {
             Self::Stop(_) => Kind::Stop,
             Self::Clone { .. } => Kind::Clone,
             Self::Rewind { .. } => Kind::Rewind,
-            Self::ChangeVersion { .. } => Kind::ChangeVersion,
+            Self::Cutover { .. } => Kind::Cutover,
             Self::Exchange(_) | Self::MoveData(_) => Kind::Exchange,
-            Self::StopForRestore(_) => Kind::Stop,
             Self::Target(_) => Kind::Target,
         }
     }
@@ -480,7 +482,7 @@ pub enum Kind {
     Stop,
     Clone,
     Rewind,
-    ChangeVersion,
+    Cutover,
     Exchange,
     Target,
 }

@@ -3,7 +3,7 @@
 use super::Core;
 use super::duty_rules::AGREED;
 use super::observation::Observation;
-use super::operation::{Operation, Stop};
+use super::operation::{Cutover, Operation, Stop};
 use super::pgbouncer::PreparedStop;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
@@ -344,7 +344,10 @@ impl Core {
             Operation::ArchiveRemaining(_) => "archiving its remaining WAL",
             Operation::Rewind { .. } => "rewinding",
             Operation::Promote { .. } => "promoting",
-            Operation::ChangeVersion { .. } => "changing to another major version",
+            Operation::Cutover {
+                cutover: Cutover::Upgrade(_),
+                ..
+            } => "changing to another major version",
             Operation::Restart { .. } => "starting as primary",
             _ => return None,
         };
@@ -443,7 +446,10 @@ impl Core {
                 Operation::Fence(_)
                 | Operation::Stop(_)
                 | Operation::Exchange(_)
-                | Operation::StopForRestore(_),
+                | Operation::Cutover {
+                    cutover: Cutover::Restore(_),
+                    ..
+                },
             ) if runs => {
                 return PostgresState::Stopping;
             }
@@ -477,7 +483,7 @@ impl Core {
         // A late grant does not cancel a fence that has begun.
         let ending = matches!(
             self.operations.main(),
-            Some(Operation::Fence(_) | Operation::Stop(_) | Operation::ChangeVersion { .. })
+            Some(Operation::Fence(_) | Operation::Stop(_) | Operation::Cutover { .. })
         );
         let serving = self.is_serving() && self.role.is_verified_primary();
         serving && !ending && writable && answers && self.gate_is_open(observed)

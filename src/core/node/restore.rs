@@ -2,10 +2,8 @@
 
 use super::Core;
 use super::data::{DataCopy, DataDirStatus};
-use super::next::Step;
 use super::observation::Observation;
-use super::operation::{Before, Kind, Operation};
-use crate::cluster::{DataMove, Epoch};
+use crate::cluster::DataMove;
 use crate::decide::duty::{Data, Duty};
 use crate::node::ledger::DataOperation;
 use crate::procedure::backup::duty::data_move;
@@ -63,18 +61,6 @@ impl Core {
             }
             _ => None,
         }
-    }
-
-    /// Serves until a checkpoint is written and the archive is up to date, then stops.
-    pub(super) fn stop_for_restore(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
-        if !self.may_stop() {
-            return self.serve_and_prepare(observed, epoch, Before::Restore(epoch));
-        }
-        self.retries
-            .may(Kind::Stop, observed.now)
-            .then_some(Step::Begin(Operation::StopForRestore(epoch)))
-            .into_iter()
-            .collect()
     }
 
     pub(super) fn begin_move(&mut self, step: DataMove, observed: &Observation) {

@@ -5,7 +5,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use super::operation::{Before, Operation, OperationResult, Slot, TargetWork};
+use super::operation::{Before, Cutover, Operation, OperationResult, Slot, TargetWork};
 use crate::backoff::Backoff;
 use crate::cluster::{Failure, MemberProgress, Moment, Revision, permanent, transient};
 use crate::decide::duty::Data;
@@ -319,11 +319,13 @@ impl Core {
 pub(super) fn uses_target(operation: &Operation) -> bool {
     matches!(
         operation,
-        Operation::ChangeVersion { .. }
-            | Operation::Exchange(_)
+        Operation::Cutover {
+            cutover: Cutover::Upgrade(_),
+            ..
+        } | Operation::Exchange(_)
             | Operation::Rewind { .. }
             | Operation::Prepare {
-                before: Before::ChangeVersion(_),
+                before: Before::Cutover(Cutover::Upgrade(_)),
                 ..
             }
     )

@@ -10,6 +10,7 @@
 //! | [`restart`] | a stopped primary starts again; a standby restarts for an operator or for its settings | as after a crash |
 //! | [`follow`] | start a standby, point it to another primary, end its stream for a fence | it is done again |
 //! | [`demote`] | stop, cleanly or at once | the guard ends what is left |
+//! | [`cutover`] | the primary stops for the data of a restore or an upgrade | the primary starts again |
 //! | [`upgrade`] | the target instance of a major upgrade, and the cutover | incomplete data has no record, and is replaced; the primary starts again |
 //! | [`restore`] | the cutover of a restore | the primary starts again; a move of data is repeated |
 //! | [`copy`] | replace the data by a base backup | the ledger says so; the old data is kept until the copy is complete |
@@ -20,6 +21,7 @@
 
 mod bootstrap;
 mod copy;
+mod cutover;
 pub(super) mod demote;
 mod follow;
 mod permanent_slots;
@@ -188,11 +190,10 @@ async fn perform(
             Stop::Demoted => demote::stop(&ops, STOP_FOR_RESTART).await,
             Stop::Begun => demote::finish_stop(&ops, STOP_PRIMARY).await,
         }),
-        Operation::ChangeVersion { change, wanted } => {
-            good(upgrade::cutover::change_version(&ops, &wanted, &change, successors.proxies()).await)
+        Operation::Cutover { cutover, wanted } => {
+            good(cutover::commit(&ops, &cutover, &wanted, successors.proxies()).await)
         }
         Operation::Exchange(generation) => good(upgrade::cutover::exchange(&ops, generation).await),
-        Operation::StopForRestore(epoch) => good(Box::pin(restore::stop(&ops, epoch)).await),
         Operation::MoveData(step) => good(restore::move_data(&ops, step).await),
         Operation::Target(work) => OperationResult::Target(upgrade::run(&ops, *work).await?),
         Operation::Clone { from, history, .. } => {

@@ -1,13 +1,11 @@
 //! The cutover of a restore: the primary stops with all WAL archived, one entry of the Raft log makes the copy the cluster's data, and
 //! its member moves it into place (`docs/design.md`, "Backups and restores").
 //!
-//! Interrupted before the entry, the cluster continues as after any stop of the primary. A move is repeated until it is complete.
+//! [`super::cutover`] has the steps that it shares with an upgrade. A move is repeated until it is complete.
 
 use super::{STOP_PRIMARY, STOP_STANDBY, blocking, demote};
 use crate::node::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{
-    BackupRequest, ClusterRequest, DataMove, Epoch, Failure, Lsn, WalEnd, WalFile, transient,
-};
+use matriarch_core::cluster::{DataMove, Failure, Lsn, WalEnd, WalFile, transient};
 use matriarch_postgres::{CopyDir, Repository, Stanza};
 use matriarch_watch::Latest;
 use std::time::Duration;
@@ -19,7 +17,7 @@ const CATCH_UP: Duration = Duration::from_secs(60);
 const CONFIRM: Duration = Duration::from_secs(5);
 
 /// Makes sure that the repository leads to the present, and that little is left to archive at the stop.
-pub(super) async fn prepare(ops: &PostgresOps, epoch: Epoch) -> Result<(), Failure> {
+pub(super) async fn prepare(ops: &PostgresOps) -> Result<(), Failure> {
     let work = async {
         let (repository, stanza) = stanza(ops).await?;
         let position = repository
@@ -29,8 +27,7 @@ pub(super) async fn prepare(ops: &PostgresOps, epoch: Epoch) -> Result<(), Failu
         repository
             .catalog(&stanza, timeline)
             .await?
-            .require_present(position)?;
-        Ok(ops.session.checkpoint().await?)
+            .require_present(position)
     };
     let late = |_| {
         transient!(
@@ -38,37 +35,32 @@ pub(super) async fn prepare(ops: &PostgresOps, epoch: Epoch) -> Result<(), Failu
             CATCH_UP.as_secs()
         )
     };
-    or_abandon(ops, epoch, timeout(CATCH_UP, work).await.map_err(late).flatten()).await
+    timeout(CATCH_UP, work).await.map_err(late)??;
+    Ok(ops.session.checkpoint().await?)
 }
 
-/// Stops the primary, and has the cluster agree on the cutover once the repository has all of its commits.
-pub(super) async fn stop(ops: &PostgresOps, epoch: Epoch) -> Result<(), Failure> {
+/// Stops the primary, verifies that the repository has all of its commits, and returns the end of its WAL.
+pub(super) async fn stop(ops: &PostgresOps) -> Result<WalEnd, Failure> {
     let late = |_| transient!("the repository did not answer within {} s", CONFIRM.as_secs());
-    let work = async {
-        let (found, stopped) = tokio::join!(timeout(CONFIRM, stanza(ops)), demote::stop(ops, STOP_PRIMARY));
-        let ((repository, stanza), data) = (stopped.and(found.map_err(late).flatten())?, ops.postgres.data());
-        let control = blocking(move || data.control()).await?;
-        // PostgreSQL completes and archives the current segment before it writes the shutdown checkpoint.
-        let previous = Lsn((control.checkpoint.0 / control.segment).saturating_sub(1) * control.segment);
-        let last = WalFile::Segment(control.timeline, previous).name(control.segment);
-        let is_archived = timeout(CONFIRM, repository.archived_at(&stanza, &last))
-            .await
-            .map_err(late)??
-            .is_some();
-        if control.state != "shut down" || !is_archived {
-            return Err(transient!(
-                "the primary has stopped before its last WAL was archived. Hint: see `matriarch status`"
-            ));
-        }
-        let end = WalEnd {
-            timeline: control.timeline,
-            lsn: control.checkpoint,
-        };
-        ops.target
-            .ask(ClusterRequest::Backup(BackupRequest::Complete(epoch, end)))
-            .await
-    };
-    or_abandon(ops, epoch, work.await).await
+    let (found, stopped) = tokio::join!(timeout(CONFIRM, stanza(ops)), demote::stop(ops, STOP_PRIMARY));
+    let ((repository, stanza), data) = (stopped.and(found.map_err(late).flatten())?, ops.postgres.data());
+    let control = blocking(move || data.control()).await?;
+    // PostgreSQL completes and archives the current segment before it writes the shutdown checkpoint.
+    let previous = Lsn((control.checkpoint.0 / control.segment).saturating_sub(1) * control.segment);
+    let last = WalFile::Segment(control.timeline, previous).name(control.segment);
+    let is_archived = timeout(CONFIRM, repository.archived_at(&stanza, &last))
+        .await
+        .map_err(late)??
+        .is_some();
+    if control.state != "shut down" || !is_archived {
+        return Err(transient!(
+            "the primary has stopped before its last WAL was archived. Hint: see `matriarch status`"
+        ));
+    }
+    Ok(WalEnd {
+        timeline: control.timeline,
+        lsn: control.checkpoint,
+    })
 }
 
 async fn stanza(ops: &PostgresOps) -> Result<(Repository, Stanza), Failure> {
@@ -78,22 +70,6 @@ async fn stanza(ops: &PostgresOps) -> Result<(Repository, Stanza), Failure> {
         .await?
         .ok_or_else(|| transient!("{} is empty", repository.config().identity()))?;
     Ok((repository, stanza))
-}
-
-/// Tells the cluster about a failure of the cutover.
-async fn or_abandon(ops: &PostgresOps, epoch: Epoch, outcome: Result<(), Failure>) -> Result<(), Failure> {
-    if let Err(why) = &outcome
-        && let Err(worse) = ops
-            .target
-            .ask(ClusterRequest::Backup(BackupRequest::Abandon(
-                epoch,
-                why.to_string(),
-            )))
-            .await
-    {
-        tracing::debug!("could not record the failure of the cutover: {worse}");
-    }
-    outcome
 }
 
 /// Moves data into or out of the data directory.

@@ -1,6 +1,6 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
-use super::{fork_of, permanent_slots, upgrade};
+use super::{cutover, fork_of, permanent_slots, upgrade};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::volumes::Volumes;
 use matriarch_base::clock;
@@ -207,8 +207,11 @@ pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Res
 }
 
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
-/// standby that is just reconnecting (commits now wait for it, so it changes its name) would miss the end of the WAL.
+/// standby that is just reconnecting would miss the end of the WAL.
 pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
+    if let Before::Cutover(cutover) = &before {
+        return Box::pin(cutover::prepare(ops, cutover)).await;
+    }
     let is_switchover = matches!(before, Before::Switchover(..));
     if is_switchover && ops.settings.config.proxy.is_some() {
         tokio::time::sleep(PROXY_LEAD).await;
@@ -227,18 +230,13 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Fai
             break;
         }
     }
-    match before {
-        Before::Restart => {}
-        Before::Restore(epoch) => Box::pin(super::restore::prepare(ops, epoch)).await?,
-        Before::Switchover(_, to) => {
-            // The shutdown would wait for their backends to exit.
-            ops.session.connections.close_spares();
-            if let Err(why) = ops.session.await_stream(&to).await {
-                // Whether it has received all WAL is checked after this server has stopped, as always.
-                tracing::warn!("{to} is not streaming: {why}");
-            }
+    if let Before::Switchover(_, to) = before {
+        // The shutdown would wait for their backends to exit.
+        ops.session.connections.close_spares();
+        if let Err(why) = ops.session.await_stream(&to).await {
+            // Whether it has received all WAL is checked after this server has stopped, as always.
+            tracing::warn!("{to} is not streaming: {why}");
         }
-        Before::ChangeVersion(change) => upgrade::cutover::prepare(ops, &change).await?,
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::node::auxiliary::Auxiliary;
 use crate::node::operations::{blocking, demote};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Failure, Lsn, Revision, UpgradeRequest, permanent, transient};
+use matriarch_core::cluster::{Failure, Lsn, Revision, permanent, transient};
 use matriarch_core::node::{DesiredConfig, VersionChange};
 use matriarch_core::procedure::upgrade::duty::Stage;
 use matriarch_postgres::{Database, OperatorFiles, PostgresError, Purpose, Session, UpgradeData};
@@ -41,67 +41,60 @@ const STOP_IN_PLACE: Duration = Duration::from_secs(60);
 /// Brings the target instance so far that the change of places is short, while clients write.
 pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) -> Result<(), Failure> {
     let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
-    let work = async {
-        ops.target.0.compared.send_replace(None);
-        let mut server = ops.target.lock().await?;
-        let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.target);
-        if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
-            return Err(Failure::Permanent(why));
-        }
-        if needs_archive(ops, change).await? {
-            require_archived(ops, ARCHIVE).await?;
-        }
-        let databases = ops.session.contents().databases().await?;
-        if change.upgrade.is_in_place() {
-            return target.prepare_in_place(&mut server).await;
-        }
-        let instance = agreed(&target, &mut server).await?;
-        check::try_rules(&target).await?;
-        let known = instance.ops.session.contents().databases().await?;
-        require_carriable(&ops.session, &known).await?;
-        instance.close_sessions();
-        instance.stop().await?;
-        let started = target.try_start(false).await;
-        // Its guard has seen a server that it has not started.
-        instance.ops.guard.kill_all().await?;
-        target.start(instance, None).await.and(started)?;
-        let since_ms = clock::wall_ms();
-        if let Some(why) = target.why_behind(instance, &databases).await?
-            && ops.session.replication().await_copy(CATCH_UP).await.is_err()
-        {
-            return Err(Failure::Transient(
-                target.with_worker_error(why, instance, since_ms).await?,
-            ));
-        }
-        let mut rounds = 1..=COMPARISONS;
-        loop {
-            let compared = target.carry_over(instance, &databases).await?;
-            // From here on it is a rehearsal, in the sessions that do it again while clients wait.
-            let (old, new) = instance.sessions(&ops.postgres);
-            carry_globals(&old, &new, &known, change).await?;
-            let (from, to) = (old.replication(), new.replication());
-            to.set_sequences(
-                &from.sequences(&databases).await?,
-                &to.sequences(&databases).await?,
-            )
-            .await?;
-            to.drop_upgrade_slots().await?;
-            new.slots().ensure(&change.slots).await?;
-            catch_up(&ops.session, &old, &new, change).await?;
-            tokio::time::sleep(STANDBYS_WRITE).await;
-            let is_unchanged = compared.require_unchanged(&old, &new).await;
-            if is_unchanged.is_ok() || rounds.next() == Some(COMPARISONS) {
-                is_unchanged?;
-                ops.target.0.compared.send_replace(Some(Arc::new(compared)));
-                return Ok(converge(&ops.session, &old, &new, change).await?);
-            }
-        }
-    };
-    let outcome = work.await;
-    if let Err(why) = &outcome {
-        give_up(ops, change, why).await;
+    ops.target.0.compared.send_replace(None);
+    let mut server = ops.target.lock().await?;
+    let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.target);
+    if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
+        return Err(Failure::Permanent(why));
     }
-    outcome
+    if needs_archive(ops, change).await? {
+        require_archived(ops, ARCHIVE).await?;
+    }
+    let databases = ops.session.contents().databases().await?;
+    if change.upgrade.is_in_place() {
+        return target.prepare_in_place(&mut server).await;
+    }
+    let instance = agreed(&target, &mut server).await?;
+    check::try_rules(&target).await?;
+    let known = instance.ops.session.contents().databases().await?;
+    require_carriable(&ops.session, &known).await?;
+    instance.close_sessions();
+    instance.stop().await?;
+    let started = target.try_start(false).await;
+    // Its guard has seen a server that it has not started.
+    instance.ops.guard.kill_all().await?;
+    target.start(instance, None).await.and(started)?;
+    let since_ms = clock::wall_ms();
+    if let Some(why) = target.why_behind(instance, &databases).await?
+        && ops.session.replication().await_copy(CATCH_UP).await.is_err()
+    {
+        return Err(Failure::Transient(
+            target.with_worker_error(why, instance, since_ms).await?,
+        ));
+    }
+    let mut rounds = 1..=COMPARISONS;
+    loop {
+        let compared = target.carry_over(instance, &databases).await?;
+        // From here on it is a rehearsal, in the sessions that do it again while clients wait.
+        let (old, new) = instance.sessions(&ops.postgres);
+        carry_globals(&old, &new, &known, change).await?;
+        let (from, to) = (old.replication(), new.replication());
+        to.set_sequences(
+            &from.sequences(&databases).await?,
+            &to.sequences(&databases).await?,
+        )
+        .await?;
+        to.drop_upgrade_slots().await?;
+        new.slots().ensure(&change.slots).await?;
+        catch_up(&ops.session, &old, &new, change).await?;
+        tokio::time::sleep(STANDBYS_WRITE).await;
+        let is_unchanged = compared.require_unchanged(&old, &new).await;
+        if is_unchanged.is_ok() || rounds.next() == Some(COMPARISONS) {
+            is_unchanged?;
+            ops.target.0.compared.send_replace(Some(Arc::new(compared)));
+            return Ok(converge(&ops.session, &old, &new, change).await?);
+        }
+    }
 }
 
 /// Whether all WAL must be archived first. A rollback must remain possible while the archive does not accept the new version.
@@ -213,66 +206,38 @@ async fn require_carriable(old: &Session, known: &[Database]) -> Result<(), Fail
         .map_or(Ok(()), |why| Err(Failure::Permanent(why)))
 }
 
-/// Tells the cluster that the cutover is abandoned.
-async fn give_up(ops: &PostgresOps, change: &VersionChange, why: &Failure) {
-    if let Err(why) = ops
-        .target
-        .agree(UpgradeRequest::Abandon(change.epoch, why.to_string()))
-        .await
-    {
-        tracing::debug!("could not record the failure of the cutover: {why}");
-    }
-}
-
-/// Stops the primary once its target instance has everything, and has the cluster agree that this one goes on.
-pub(in crate::node) async fn change_version(
+/// Stops the primary, and verifies that its target instance has every commit.
+pub(in crate::node) async fn stop(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     change: &VersionChange,
     proxies: usize,
 ) -> Result<(), Failure> {
     let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
-    let complete = UpgradeRequest::Complete {
-        epoch: change.epoch,
-        standbys: change.standbys,
-    };
-    let outcome = async {
-        let mut server = ops.target.lock().await?;
-        let archives = needs_archive(ops, change).await?;
-        if change.upgrade.is_in_place() {
-            let tables = ops.session.contents().table_files().await?;
-            let decoded = ops.session.contents().oldest_decoded().await?;
-            demote::hand_over(ops, proxies, STOP_IN_PLACE).await?;
-            if archives {
-                require_archived(ops, Duration::ZERO).await?;
-            }
-            target.upgrade_in_place(tables, decoded).await?;
-            return ops.target.agree(complete).await;
-        }
-        let instance = agreed(&target, &mut server).await?;
-        let end = Box::pin(hand_over(ops, wanted, instance, change, proxies)).await?;
+    let mut server = ops.target.lock().await?;
+    let archives = needs_archive(ops, change).await?;
+    if change.upgrade.is_in_place() {
+        let tables = ops.session.contents().table_files().await?;
+        let decoded = ops.session.contents().oldest_decoded().await?;
+        demote::hand_over(ops, proxies, STOP_IN_PLACE).await?;
         if archives {
             require_archived(ops, Duration::ZERO).await?;
         }
-        let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
-        if let Some(commit) = late.first() {
-            return Err(transient!(
-                "cutover failed: a transaction committed after the final synchronization ({commit}); no data was lost. \
-                 Hint: repeat the command"
-            ));
-        }
-        ops.target.agree(complete).await
-    };
-    let Err(why) = outcome.await else {
-        return Ok(());
-    };
-    if let Err(worse) = reopen(ops, wanted).await {
-        tracing::warn!(
-            "could not restore the primary's configuration after the abandoned cutover; clients may be unable to write: {worse}"
-        );
+        return target.upgrade_in_place(tables, decoded).await;
     }
-    give_up(ops, change, &why).await;
-    Err(why)
+    let instance = agreed(&target, &mut server).await?;
+    let end = Box::pin(hand_over(ops, wanted, instance, change, proxies)).await?;
+    if archives {
+        require_archived(ops, Duration::ZERO).await?;
+    }
+    let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
+    if let Some(commit) = late.first() {
+        return Err(transient!(
+            "cutover failed: a transaction committed after the final synchronization ({commit}); no data was lost. \
+                 Hint: repeat the command"
+        ));
+    }
+    Ok(())
 }
 
 /// Closes the primary and stops both servers. Returns the position up to which the target, which is ready to take over, has everything.
@@ -367,15 +332,6 @@ async fn hand_over(
         elapsed_ms()
     );
     Ok(end)
-}
-
-/// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.
-async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
-    ops.configure(wanted).await?;
-    if ops.guard.watch().latest().postmaster.is_some() {
-        ops.session.reload().await?;
-    }
-    Ok(())
 }
 
 /// Exchanges the data directories of the two instances, which are stopped for it.

@@ -1,0 +1,87 @@
+//! The primary's part in the cutover of a restore or an upgrade (`docs/design.md`, section 8).
+//!
+//! ```text
+//!   prepare while clients write --> stop --> prove that nothing is left behind --> one Raft entry --> each node installs its data
+//! ```
+//!
+//! Any failure before that entry abandons the cutover, and the same primary continues. Only the preparation and the proof differ:
+//! [`restore`] needs the last WAL in the repository, and [`upgrade::cutover`] needs the last commit on the target instance.
+
+use super::{restore, upgrade};
+use crate::node::postgres_ops::PostgresOps;
+use matriarch_core::cluster::{BackupRequest, ClusterRequest, Failure, UpgradeRequest};
+use matriarch_core::node::{Cutover, DesiredConfig};
+use matriarch_watch::Latest;
+
+/// Does all that can be done while clients write.
+pub(super) async fn prepare(ops: &PostgresOps, cutover: &Cutover) -> Result<(), Failure> {
+    let work = async {
+        ops.session.checkpoint().await?;
+        match cutover {
+            Cutover::Restore(_) => Box::pin(restore::prepare(ops)).await,
+            Cutover::Upgrade(change) => Box::pin(upgrade::cutover::prepare(ops, change)).await,
+        }
+    };
+    let outcome = work.await;
+    if let Err(why) = &outcome {
+        abandon(ops, cutover, why).await;
+    }
+    outcome
+}
+
+/// Stops the primary, and has the cluster commit the cutover. `proxies` is the number of reachable proxies.
+pub(super) async fn commit(
+    ops: &PostgresOps,
+    cutover: &Cutover,
+    wanted: &DesiredConfig,
+    proxies: usize,
+) -> Result<(), Failure> {
+    let work = async {
+        let request = match cutover {
+            Cutover::Restore(epoch) => {
+                let end = Box::pin(restore::stop(ops)).await?;
+                ClusterRequest::Backup(BackupRequest::Complete(*epoch, end))
+            }
+            Cutover::Upgrade(change) => {
+                Box::pin(upgrade::cutover::stop(ops, wanted, change, proxies)).await?;
+                ClusterRequest::Upgrade(UpgradeRequest::Complete {
+                    epoch: change.epoch,
+                    standbys: change.standbys,
+                })
+            }
+        };
+        ops.target.ask(request).await
+    };
+    let outcome = work.await;
+    if let Err(why) = &outcome {
+        if let Err(worse) = reopen(ops, wanted).await {
+            tracing::warn!(
+                "could not restore the primary's configuration after the abandoned cutover; clients may be unable to write: {worse}"
+            );
+        }
+        abandon(ops, cutover, why).await;
+    }
+    outcome
+}
+
+/// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.
+async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
+    ops.configure(wanted).await?;
+    if ops.guard.watch().latest().postmaster.is_some() {
+        ops.session.reload().await?;
+    }
+    Ok(())
+}
+
+/// Reports the failure to the Raft leader. If that fails too, the cutover is repeated, or ends with the epoch.
+async fn abandon(ops: &PostgresOps, cutover: &Cutover, why: &Failure) {
+    let request = match cutover {
+        Cutover::Restore(epoch) => ClusterRequest::Backup(BackupRequest::Abandon(*epoch, why.to_string())),
+        Cutover::Upgrade(change) => {
+            ClusterRequest::Upgrade(UpgradeRequest::Abandon(change.epoch, why.to_string()))
+        }
+    };
+    if let Err(why) = ops.target.ask(request).await {
+        tracing::debug!("could not record the failure of the cutover: {why}");
+    }
+}
