@@ -60,19 +60,19 @@ impl ArchiveTask {
     }
 
     /// Passes on what the node loop has observed and reported. The task works only on a running server of this cluster.
-    pub(super) fn update(&mut self, ops: Option<&PostgresOps>, seen: &Observation, report: &Arc<Report>) {
-        let is_ours = seen
+    pub(super) fn update(&mut self, ops: Option<&PostgresOps>, observed: &Observation, report: &Arc<Report>) {
+        let is_ours = observed
             .probe()
-            .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);
-        let running = ops.zip(seen.guard.postmaster).filter(|_| is_ours);
+            .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == observed.state.system_id);
+        let running = ops.zip(observed.guard.postmaster).filter(|_| is_ours);
         let input = running.map(|(ops, postmaster)| Input {
             ops: ops.clone(),
             postmaster,
-            state: seen.state.clone(),
+            state: observed.state.clone(),
             report: report.clone(),
-            digest: seen.answer.digest.clone(),
+            digest: observed.answer.digest.clone(),
         });
-        self.rounds.update(input.map(Arc::new), seen.now);
+        self.rounds.update(input.map(Arc::new), observed.now);
         if let Some(status) = self.rounds.value() {
             self.report = status.report;
         }
@@ -184,9 +184,9 @@ async fn load(file: Arc<Path>) -> ArchiveKeeper {
 
 /// Not synchronized to disk: an older report, or none, only causes more lookups.
 fn save(file: &Path, report: Option<ArchiveReport>) -> std::io::Result<()> {
-    let fresh = file.with_extension("new");
-    std::fs::write(&fresh, serde_json::to_vec(&report)?)?;
-    std::fs::rename(&fresh, file)
+    let temporary = file.with_extension("new");
+    std::fs::write(&temporary, serde_json::to_vec(&report)?)?;
+    std::fs::rename(&temporary, file)
 }
 
 /// One round; returns the warnings, or `None` if WAL is not archived.
@@ -195,7 +195,8 @@ async fn round(
     archiver: &mut Archiver,
     input: &Input,
 ) -> Result<Option<Vec<String>>, PostgresError> {
-    let (state, me) = (&input.state, input.report.member());
+    let state = &input.state;
+    let me = input.report.member();
     let probe = input.ops.session.probe().await?;
     let Some(position) = probe.timeline.zip(probe.location.or(probe.replayed)) else {
         return Ok(Some(Vec::new()));
@@ -206,7 +207,7 @@ async fn round(
         }
         return Ok(None);
     };
-    let reports = input.digest.iter().filter_map(|seen| seen.report.archive);
+    let reports = input.digest.iter().filter_map(|aged| aged.report.archive);
     keeper.hear(probe.system_id.unwrap_or_default(), reports);
     let is_holder = state.primacy.holder() == Some(me);
     let leads = is_holder && state.is_confirmed() && state.timeline() == probe.timeline;
@@ -264,7 +265,7 @@ async fn round(
 
 /// The standbys that stream from the present primary, each with the end of its replayed WAL.
 fn peers(input: &Input, me: &MemberName) -> Vec<(Endpoint, Lsn)> {
-    let reports = input.digest.iter().map(|seen| &seen.report);
+    let reports = input.digest.iter().map(|aged| &aged.report);
     let streaming =
         reports.filter(|report| report.member() != me && view::streams(report, input.state.epoch));
     streaming

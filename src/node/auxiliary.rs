@@ -30,7 +30,7 @@ const OWN_SETTINGS: [(&str, &str); 5] = [
     ("wal_writer_delay", "10ms"),
 ];
 /// What it needs while it runs, in addition to its isolation. Replication workers must not convert text, whatever the files or the
-/// environment say.
+/// environment set.
 const RUNNING_SETTINGS: [(&str, &str); 4] = [
     ("client_encoding", "SQL_ASCII"),
     ("wal_retrieve_retry_interval", "500ms"),
@@ -42,9 +42,9 @@ const SPARE_WORKERS: u32 = 4;
 
 /// An auxiliary instance that exists.
 pub struct Auxiliary {
-    /// Its programs, files and connections.
+    /// Its binaries, files and connections.
     pub ops: PostgresOps,
-    /// While the servers are to change places: see [`sessions`](Self::sessions).
+    /// During a cutover: see [`sessions`](Self::sessions).
     sessions: Option<(Session, Session)>,
     /// When a heartbeat last arrived in all of its databases.
     pub(super) heartbeat_at: Option<Moment>,
@@ -62,33 +62,34 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The place for this purpose, for these programs. Its guard keeps its files in `folder`.
+    /// The place for this purpose, for these binaries. Its guard keeps its files in `folder`.
     pub(super) fn beside(
         config: &Config,
         section: &PostgresConfig,
         purpose: Purpose,
         folder: PathBuf,
         port: u16,
-        programs: PathBuf,
+        bin_dir: PathBuf,
     ) -> Self {
         let dirs = DataDirs::new(&section.data_dir, &config.scope, config.name.as_str()).place(purpose);
         let data_dir = dirs.path().to_owned();
         let mut own = config.clone();
         own.raft.data_dir = folder;
         let mut section = section.clone();
-        section.pg_hba = Some(admitted(&section));
+        section.pg_hba = Some(hba_rules(&section));
         section.pg_ident = None;
         section.backup = None;
         section.config_dir.clone_from(&data_dir);
         section.data_dir = data_dir;
         section.custom_conf = Some(OperatorFiles::DIGEST.into());
-        section.bin_dir = Some(programs);
+        section.bin_dir = Some(bin_dir);
         section.listen.port = port;
         section.connect.port = port;
         section.own.basebackup.clear();
         section.recovery_conf.clear();
         section.own.callbacks.clear();
-        (section.own.pre_promote, section.own.before_stop) = (None, None);
+        section.own.pre_promote = None;
+        section.own.before_stop = None;
         section
             .parameters
             .retain(|name, _| !OperatorFiles::is_for_one_server(name));
@@ -117,7 +118,8 @@ impl Place {
 
     /// Removes its data directory, and ends a server that still runs in it.
     pub(super) async fn remove_data(&self) -> Result<(), Failure> {
-        let (data, dirs) = (UpgradeData::of(&self.postgres()?), self.dirs.clone());
+        let data = UpgradeData::of(&self.postgres()?);
+        let dirs = self.dirs.clone();
         blocking(move || data.remove_data(&dirs)).await
     }
 
@@ -153,19 +155,17 @@ pub(super) fn make_folder(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Who may log in to an auxiliary instance: the daemon, and replication.
-fn admitted(section: &PostgresConfig) -> Vec<String> {
+fn hba_rules(section: &PostgresConfig) -> Vec<String> {
     let name = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let superuser = &section.auth.superuser;
-    let way = match superuser.password {
+    let method = match superuser.password {
         Some(_) => "md5",
         None => "peer",
     };
-    let (superuser, replication) = (
-        name(&superuser.username),
-        name(&section.auth.replication.username),
-    );
+    let superuser = name(&superuser.username);
+    let replication = name(&section.auth.replication.username);
     vec![
-        format!("local all {superuser} {way}"),
+        format!("local all {superuser} {method}"),
         format!("host all {superuser} samehost md5"),
         format!("host replication {replication} all md5"),
     ]
@@ -218,10 +218,10 @@ impl Auxiliary {
         }
     }
 
-    /// Sessions with the member's own instance and with this one that stay open until they have changed places, or that is given up. A log-in and
+    /// Sessions with the member's own instance and with this one that stay open until the cutover is complete or abandoned. A login and
     /// cold caches take longer than any of the statements for which clients wait.
-    pub(super) fn sessions(&mut self, first: &Postgres) -> (Session, Session) {
-        let open = || (Session::reusing(first), Session::reusing(&self.ops.postgres));
+    pub(super) fn sessions(&mut self, main: &Postgres) -> (Session, Session) {
+        let open = || (Session::reusing(main), Session::reusing(&self.ops.postgres));
         self.sessions.get_or_insert_with(open).clone()
     }
 
@@ -232,7 +232,7 @@ impl Auxiliary {
 
     /// The last error of one of its logical replication workers since this time, in milliseconds since 1970.
     pub(super) fn worker_error(&self, since_ms: u64) -> Option<WorkerError> {
-        WorkerError::last(&self.ops.start_words.lines(), since_ms)
+        WorkerError::last(&self.ops.start_error.lines(), since_ms)
     }
 
     /// Whether its postmaster runs.
@@ -281,10 +281,10 @@ impl Auxiliary {
                     return Ok(());
                 }
                 if !self.runs() {
-                    let words = self.ops.why_not_started();
+                    let message = self.ops.why_not_started();
                     return Err(transient!(
                         "the upgrade's target instance exited: {}",
-                        words.as_deref().unwrap_or("see its server log")
+                        message.as_deref().unwrap_or("see its server log")
                     ));
                 }
                 tokio::time::sleep(POLL).await;
@@ -322,7 +322,7 @@ impl Auxiliary {
         Ok(())
     }
 
-    /// Its parameters under this configuration, for programs that start it themselves.
+    /// Its parameters under this configuration, for binaries that start it themselves.
     pub(super) fn parameters(place: &Place, given: &Settings, major: u32) -> config::Effective {
         config::effective(&place.section, &place.config.scope, &settings(given), major)
     }

@@ -10,10 +10,10 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// Timeout of a callback.
-const BOUND: Duration = Duration::from_secs(3_600);
+const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Time that a stopping daemon waits for the last callback.
-const LAST: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The running callbacks.
 #[derive(Default)]
@@ -28,18 +28,19 @@ impl Callbacks {
         let Some(line) = ops.scripts().callback(action) else {
             return;
         };
-        let (ops, words) = (ops.clone(), [action.to_owned(), role.word().to_owned()]);
+        let ops = ops.clone();
+        let args = [action.to_owned(), role.word().to_owned()];
         let task = workers.spawn(async move {
-            if let Err(why) = ops.scripts().run_callback(&line, words, BOUND).await {
+            if let Err(why) = ops.scripts().run_callback(&line, args, TIMEOUT).await {
                 tracing::warn!("callback {action} failed: {why}");
             }
         });
-        let place = if action == "on_reload" {
+        let slot = if action == "on_reload" {
             &mut self.reloading
         } else {
             &mut self.running
         };
-        if let Some(older) = place.replace(task) {
+        if let Some(older) = slot.replace(task) {
             older.abort();
         }
     }
@@ -48,7 +49,7 @@ impl Callbacks {
     pub(super) async fn finish(&mut self) {
         if let Some(task) = self.running.take() {
             let abort = task.abort_handle();
-            if tokio::time::timeout(LAST, task).await.is_err() {
+            if tokio::time::timeout(EXIT_TIMEOUT, task).await.is_err() {
                 abort.abort();
             }
         }

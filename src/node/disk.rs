@@ -23,17 +23,18 @@ const RETURN_NEEDS: u64 = 48 * MIB;
 const BACKLOG: u64 = 1_024 * MIB;
 
 /// Checks each directory, or its nearest existing parent; returns the first error.
-fn judge(dirs: &[PathBuf], need: DiskUse) -> Result<(), Failure> {
+fn check_dirs(dirs: &[PathBuf], need: DiskUse) -> Result<(), Failure> {
     dirs.iter().try_for_each(|dir| {
-        one(nearest(dir), need).map_err(|why| transient!("the file system of {} {why}", dir.display()))
+        check_dir(nearest(dir), need).map_err(|why| transient!("the file system of {} {why}", dir.display()))
     })
 }
 
 /// Checks whether PostgreSQL can use this data directory, its pg_wal and its tablespaces. Blocks while a disk does not answer.
 pub fn check(data_dir: &Path, need: DiskUse) -> DiskCheck {
-    let (wal, tablespaces) = (data_dir.join("pg_wal"), postgres::tablespaces(data_dir));
-    let judged = judge(&[data_dir.to_owned(), wal.clone()], need);
-    let fault = judged.and_then(|()| has_tablespaces(&tablespaces)).err();
+    let wal = data_dir.join("pg_wal");
+    let tablespaces = postgres::tablespaces(data_dir);
+    let checked = check_dirs(&[data_dir.to_owned(), wal.clone()], need);
+    let fault = checked.and_then(|()| has_tablespaces(&tablespaces)).err();
     let backlog = fault.as_ref().and_then(|_| filling_backlog(&wal));
     DiskCheck {
         fault: fault.map(|why| match backlog {
@@ -66,14 +67,15 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
     let is_version = |entry: io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| entry.file_name().to_string_lossy().starts_with("PG_"))
     };
-    found.iter().try_for_each(|(_, place)| {
-        let missing = match std::fs::read_dir(place) {
+    found.iter().try_for_each(|(_, location)| {
+        let missing = match std::fs::read_dir(location) {
             Ok(mut entries) => !entries.any(is_version),
             Err(why) => why.kind() == io::ErrorKind::NotFound,
         };
         if missing {
             return Err(transient!(
-                "tablespace {place} is missing. Hint: mount its volume, or reinitialize this member with `matriarch reinit MEMBER`"
+                "tablespace {location} is missing. Hint: mount its volume, or reinitialize this member \
+                 with `matriarch reinit MEMBER`"
             ));
         }
         Ok(())
@@ -82,13 +84,14 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
 
 /// The space of each file system that holds one of these directories, by the first of them. Blocks while a disk does not answer.
 pub fn usage(dirs: &[PathBuf]) -> Result<BTreeMap<String, Usage>, Failure> {
-    let (mut seen, mut all) = (Vec::new(), BTreeMap::new());
+    let mut visited = Vec::new();
+    let mut all = BTreeMap::new();
     for dir in dirs {
         let stat = statvfs(nearest(dir))
             .map_err(|why| transient!("could not read the free space of {}: {why}", dir.display()))?;
         let identity = (stat.filesystem_id(), stat.blocks());
-        if !seen.contains(&identity) {
-            seen.push(identity);
+        if !visited.contains(&identity) {
+            visited.push(identity);
             // As in `df`, the blocks that are reserved for root count as neither used nor available.
             let used = stat
                 .blocks()
@@ -105,7 +108,7 @@ fn nearest(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(dir)
 }
 
-fn one(dir: &Path, need: DiskUse) -> Result<(), Failure> {
+fn check_dir(dir: &Path, need: DiskUse) -> Result<(), Failure> {
     let stat = statvfs(dir).map_err(|why| transient!("could not be examined: {}", io::Error::from(why)))?;
     // Space for the data's owner; root could also use the reserved blocks.
     let left = match stat.blocks() {
@@ -113,7 +116,7 @@ fn one(dir: &Path, need: DiskUse) -> Result<(), Failure> {
         0 => u64::MAX,
         _ => stat.blocks_available().saturating_mul(stat.fragment_size()),
     };
-    room(left, stat.flags().contains(FsFlags::ST_RDONLY), need)?;
+    check_space(left, stat.flags().contains(FsFlags::ST_RDONLY), need)?;
     if need == DiskUse::KeepRunning {
         return Ok(());
     }
@@ -130,13 +133,13 @@ fn full(left: u64) -> Failure {
     transient!("is full ({} MB left)", left / MIB)
 }
 
-fn room(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
-    let least = match need {
+fn check_space(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
+    let required = match need {
         DiskUse::KeepRunning => RUNNING_NEEDS,
         DiskUse::Start => START_NEEDS,
         DiskUse::Rejoin => RETURN_NEEDS,
     };
-    match (read_only, left < least) {
+    match (read_only, left < required) {
         (true, _) => Err(Failure::permanent(READ_ONLY)),
         (_, true) => Err(full(left)),
         _ => Ok(()),
@@ -157,7 +160,8 @@ pub(super) fn write(dir: &Path) -> io::Result<()> {
     match write_page(libc::O_TMPFILE, dir) {
         // NFS has no unnamed files. Backups and pg_rewind skip a file with this prefix.
         Err(why) if matches!(why.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
-            let (path, _as_owner) = (dir.join("pgsql_tmp.matriarch"), postgres::as_owner());
+            let path = dir.join("pgsql_tmp.matriarch");
+            let _as_owner = postgres::as_owner();
             let written = write_page(libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK, &path);
             // Another check may have removed it.
             let _ = std::fs::remove_file(&path);
@@ -200,7 +204,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [dir.path().to_owned(), dir.path().join("not/yet/there")];
         for need in [DiskUse::KeepRunning, DiskUse::Start, DiskUse::Rejoin] {
-            assert_eq!(judge(&dirs, need), Ok(()));
+            assert_eq!(check_dirs(&dirs, need), Ok(()));
         }
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     }
@@ -223,17 +227,24 @@ mod tests {
 
     #[test]
     fn required_free_space_depends_on_the_operation() {
-        let said = |mib, need| room(mib * MIB, false, need).err().map(|why| why.to_string());
-        assert_eq!(said(3, DiskUse::KeepRunning), None);
+        let error = |mib, need| {
+            check_space(mib * MIB, false, need)
+                .err()
+                .map(|why| why.to_string())
+        };
+        assert_eq!(error(3, DiskUse::KeepRunning), None);
         assert_eq!(
-            said(1, DiskUse::KeepRunning).as_deref(),
+            error(1, DiskUse::KeepRunning).as_deref(),
             Some("is full (1 MB left)")
         );
-        assert_eq!(said(23, DiskUse::Start).as_deref(), Some("is full (23 MB left)"));
-        assert_eq!(said(30, DiskUse::Start), None);
-        assert_eq!(said(30, DiskUse::Rejoin).as_deref(), Some("is full (30 MB left)"));
+        assert_eq!(error(23, DiskUse::Start).as_deref(), Some("is full (23 MB left)"));
+        assert_eq!(error(30, DiskUse::Start), None);
         assert_eq!(
-            room(1 << 40, true, DiskUse::KeepRunning),
+            error(30, DiskUse::Rejoin).as_deref(),
+            Some("is full (30 MB left)")
+        );
+        assert_eq!(
+            check_space(1 << 40, true, DiskUse::KeepRunning),
             Err(Failure::permanent(READ_ONLY))
         );
     }

@@ -1,4 +1,4 @@
-//! Runs one node: collects what is seen, has the core decide, and carries out its actions in order.
+//! Runs one node: collects an observation, has the core decide, and carries out its actions in order.
 //!
 //! A step never waits for PostgreSQL, so a hanging server cannot cost the lease. It waits for the ledger, on which the
 //! actions after it rest; the lease is renewed meanwhile.
@@ -170,7 +170,7 @@ pub struct Driver {
     inputs: Inputs,
     results: mpsc::Sender<Event>,
     postmaster: watch::Sender<Option<i32>>,
-    /// PostgreSQL's programs with the node file in force, for the tasks beside the loop.
+    /// PostgreSQL's binaries with the node file in force, for the tasks beside the loop.
     postgres: watch::Sender<Option<Postgres>>,
     jobs: [Option<Job>; 4],
     /// The last scan for [`Action::Kill`], which is repeated for as long as the guard hangs.
@@ -190,10 +190,10 @@ pub struct Driver {
     workers: Handle,
 }
 
-/// How the carrying out of one step's actions went on.
+/// How a step continues after one of its actions.
 enum Outcome {
     Next,
-    /// The rest of the step is dropped, and this is heard instead.
+    /// The rest of the step is dropped, and this event is handled instead.
     Dropped(Event),
     Exit,
 }
@@ -247,7 +247,7 @@ impl Driver {
         }
     }
 
-    /// Runs until told to stop (then PostgreSQL is stopped first) or until this node must not continue.
+    /// Runs until asked to stop (then PostgreSQL is stopped first) or until this node must not continue.
     pub async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Result<LoopExit, NodeError> {
         self.begin_probes();
         let guard = self.inputs.guard.latest();
@@ -257,9 +257,10 @@ impl Driver {
             tracing::info!("taking over the running PostgreSQL, which is the primary (epoch {epoch})");
         }
         let running = armed.map(|(epoch, _)| epoch);
-        let seen = self.see();
-        let mut core = Core::new(self.parts.run, self.parts.ledger.1.clone(), running, &seen);
-        let (mut event, mut is_told) = (Event::Observe, false);
+        let observed = self.observe();
+        let mut core = Core::new(self.parts.run, self.parts.ledger.1.clone(), running, &observed);
+        let mut event = Event::Observe;
+        let mut is_stopping = false;
         while !self.step(&mut core, event).await? {
             let rest_ms = core.rest_ms(self.parts.held_lease.seen(), clock::now());
             event = tokio::select! {
@@ -274,10 +275,10 @@ impl Driver {
                 Ok(()) = self.parts.poke.changed() => Event::ReportRequested,
                 Ok(()) = self.inputs.renewal.changed() => self.renew(),
                 Some(event) = self.inputs.results.recv() => event,
-                Some(asked) = self.parts.orders.recv() => self.take_order(asked),
+                Some(pending) = self.parts.orders.recv() => self.handle_request(pending),
                 event = ended(&mut self.jobs) => event,
-                _ = &mut stop, if !is_told => {
-                    is_told = true;
+                _ = &mut stop, if !is_stopping => {
+                    is_stopping = true;
                     Event::Stop
                 }
             };
@@ -298,7 +299,8 @@ impl Driver {
             .spawn(probe::free_memory_late(probed.clone(), ops.guard.watch()));
         self.inputs.probed = probed;
         tokio::spawn(probe::run(
-            (ops.postgres.clone(), ops.session.clone()),
+            ops.postgres.clone(),
+            ops.session.clone(),
             self.postmaster.subscribe(),
             self.parts.poke.clone(),
             self.parts.settings.clone(),
@@ -320,9 +322,9 @@ impl Driver {
     async fn step(&mut self, core: &mut Core, event: Event) -> Result<bool, NodeError> {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let seen = self.see();
-            for action in core.step(event, &seen) {
-                match self.carry_out(action, &seen).await? {
+            let observed = self.observe();
+            for action in core.step(event, &observed) {
+                match self.execute(action, &observed).await? {
                     Outcome::Next => {}
                     Outcome::Dropped(event) => {
                         events.push_back(event);
@@ -351,26 +353,34 @@ impl Driver {
         Event::Reread
     }
 
-    fn take_order(&mut self, PendingRequest { order, answer }: PendingRequest) -> Event {
-        let (seen, ops) = (self.see(), self.parts.ops.clone());
+    fn handle_request(
+        &mut self,
+        PendingRequest {
+            order: request,
+            answer,
+        }: PendingRequest,
+    ) -> Event {
+        let observed = self.observe();
+        let ops = self.parts.ops.clone();
         let renewal = self.parts.renewal.clone();
-        match order {
+        match request {
             NodeRequest::ValidateConfig { config, whole } => {
                 // The client may have disconnected, here and below.
-                let work = async move { answer.send(requests::validate(seen, ops, config, whole).await) };
+                let work = async move { answer.send(requests::validate(observed, ops, config, whole).await) };
                 self.workers.spawn(work);
                 Event::Observe
             }
             NodeRequest::CheckUpgrade { .. }
             | NodeRequest::CompareVersions
             | NodeRequest::ReadDifference { .. } => {
-                let work =
-                    async move { answer.send(operations::upgrade::answer(&seen.settings, ops, order).await) };
+                let work = async move {
+                    answer.send(operations::upgrade::answer(&observed.settings, ops, request).await)
+                };
                 self.workers.spawn(work);
                 Event::Observe
             }
             NodeRequest::ListBackups | NodeRequest::FindLosses { .. } => {
-                let list = self.backups.answer(order);
+                let list = self.backups.answer(request);
                 self.workers.spawn(async move { answer.send(list.await) });
                 Event::Observe
             }
@@ -380,30 +390,31 @@ impl Driver {
                 Event::Observe
             }
             NodeRequest::Reload => {
-                let work = async move { answer.send(requests::reload(seen, ops, renewal).await) };
+                let work = async move { answer.send(requests::reload(observed, ops, renewal).await) };
                 self.workers.spawn(work);
                 Event::Observe
             }
-            order => {
+            request => {
                 let last = self.tickets.last_key_value();
                 let ticket = last.map_or(0, |(ticket, _)| ticket + 1);
                 self.tickets.insert(ticket, answer);
-                Event::Request(order, ticket)
+                Event::Request(request, ticket)
             }
         }
     }
 
-    /// Collects what is seen now.
-    fn see(&mut self) -> Observation {
+    /// Collects the current observation.
+    fn observe(&mut self) -> Observation {
         let parts = &mut self.parts;
-        let (now, guard) = (clock::now(), self.inputs.guard.latest_and_update());
+        let now = clock::now();
+        let guard = self.inputs.guard.latest_and_update();
         // The settings are published before the state that they belong to.
         let state = parts.state.latest_and_update();
         let settings = parts.settings.latest();
         if !Arc::ptr_eq(&settings, &self.effective.0)
             && let Some(ops) = &mut parts.ops
         {
-            ops.heed(&settings.postgresql.shared);
+            ops.set_shared_settings(&settings.postgresql.shared);
             self.effective = (settings.clone(), Arc::new(ops.effective(&settings)));
         }
         self.postmaster
@@ -463,7 +474,7 @@ impl Driver {
             server: ops
                 .map(|ops| ServerObservation {
                     backups: self.backups.progress(&state, &parts.config),
-                    ..server_seen(ops, archive.report)
+                    ..observe_server(ops, archive.report)
                 })
                 .unwrap_or_default(),
             lease: parts.held_lease.seen(),
@@ -478,7 +489,7 @@ impl Driver {
         observed
     }
 
-    async fn carry_out(&mut self, action: Action, seen: &Observation) -> Result<Outcome, NodeError> {
+    async fn execute(&mut self, action: Action, observed: &Observation) -> Result<Outcome, NodeError> {
         let lease = &self.parts.held_lease;
         match action {
             Action::Record(facts) => self.record(facts).await?,
@@ -487,17 +498,17 @@ impl Driver {
             }
             Action::Arm(_) => {}
             Action::Disarm => lease.stand_down(),
-            Action::SuspendDeadline(epoch) => lease.loosen(epoch, seen.now),
-            Action::ResumeDeadline(epoch) => lease.tighten(epoch, seen.now),
+            Action::SuspendDeadline(epoch) => lease.loosen(epoch, observed.now),
+            Action::ResumeDeadline(epoch) => lease.tighten(epoch, observed.now),
             Action::Begin(operation) => self.begin(operation),
             Action::Abort(slot) => *self.job(slot) = None,
-            // Other data may need other programs.
+            // Other data may need other binaries.
             Action::FindBinaries => drop(self.renew()),
             Action::Publish {
                 report,
                 urgent,
                 renews,
-            } => self.publish(Arc::new(*report), urgent, renews, seen),
+            } => self.publish(Arc::new(*report), urgent, renews, observed),
             Action::Probe => self.postmaster.send_modify(|_| ()),
             Action::Log(Level::ERROR, line) => tracing::error!("{line}"),
             Action::Log(Level::WARN, line) => tracing::warn!("{line}"),
@@ -518,19 +529,20 @@ impl Driver {
                     self.sweep = Some(tokio::task::spawn_blocking(move || {
                         if let Err(why) = matriarch_guard::signal_all(dir, signal) {
                             tracing::error!(
-                                "could not stop the processes of PostgreSQL, which may still accept writes: {why}"
+                                "could not stop the processes of PostgreSQL, which may still accept \
+                                 writes: {why}"
                             );
                         }
                     }));
                 }
             }
-            beside => self.carry_out_beside(beside),
+            other => self.execute_in_background(other),
         }
         Ok(Outcome::Next)
     }
 
-    /// Carries out what nothing waits for.
-    fn carry_out_beside(&mut self, action: Action) {
+    /// Executes an action that the loop does not wait for.
+    fn execute_in_background(&mut self, action: Action) {
         // The loop may have ended before the result is there.
         let results = self.results.clone();
         if let Action::CheckReachability(primary) = action {
@@ -542,10 +554,8 @@ impl Driver {
             return;
         }
         if let Action::Check(check) = action {
-            let (config, session) = (
-                self.parts.config.clone(),
-                self.parts.ops.as_ref().map(|ops| ops.session.clone()),
-            );
+            let config = self.parts.config.clone();
+            let session = self.parts.ops.as_ref().map(|ops| ops.session.clone());
             self.workers
                 .spawn(self_tests::run(check, config, session, results));
             return;
@@ -562,7 +572,7 @@ impl Driver {
             }
             Action::SaveConfiguration(text) => {
                 self.workers.spawn_blocking(move || {
-                    ops.filter.came_up();
+                    ops.filter.record_running();
                     if let Err(why) = ops.postgres.data().save_configuration(&text) {
                         tracing::warn!(
                             "could not save the dynamic configuration in the data directory: {why}"
@@ -591,7 +601,7 @@ impl Driver {
         }
     }
 
-    /// Writes the ledger. The lease is renewed meanwhile, as long as the guard is alive and the disk does not hang for ever.
+    /// Writes the ledger. The lease is renewed meanwhile, as long as the guard is alive and the disk does not hang forever.
     async fn record(&mut self, facts: ledger::LedgerRecord) -> Result<(), LedgerError> {
         let ledger = self.parts.ledger.0.clone();
         let mut writing = tokio::task::spawn_blocking(move || ledger.write(&facts));
@@ -603,7 +613,8 @@ impl Driver {
                 written = &mut writing => return written.unwrap_or_else(|why| Err(LedgerError::Lost(why.to_string()))),
                 () = tokio::time::sleep(WRITING) => {}
             }
-            let (now, heartbeat) = (clock::now(), heartbeat());
+            let now = clock::now();
+            let heartbeat = heartbeat();
             if now.since(begun) < WRITE_MS && std::mem::replace(&mut ticks, heartbeat) != heartbeat {
                 self.parts.held_lease.passed(now);
             }
@@ -627,27 +638,27 @@ impl Driver {
         });
     }
 
-    fn publish(&mut self, report: Arc<Report>, urgent: bool, renews: bool, seen: &Observation) {
+    fn publish(&mut self, report: Arc<Report>, urgent: bool, renews: bool, observed: &Observation) {
         let parts = &self.parts;
         if renews {
-            parts.held_lease.passed(seen.now);
+            parts.held_lease.passed(observed.now);
         }
         parts.report.send_replace(report.clone());
-        self.archive.update(parts.ops.as_ref(), seen, &report);
+        self.archive.update(parts.ops.as_ref(), observed, &report);
         self.backups
-            .update(parts.ops.as_ref(), seen, &report, self.monitor.generation());
+            .update(parts.ops.as_ref(), observed, &report, self.monitor.generation());
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }
         let status = parts.group.status();
-        let shown = ExtraFacts {
+        let extra = ExtraFacts {
             raft: &status.latest(),
             member_reports: &parts.member_reports,
             begun: self.begun,
             proxy: parts.proxy.latest(),
             certificates: &parts.certificates.latest(),
         };
-        let facts = facts::facts(seen, report, &shown, &mut self.gap);
+        let facts = facts::facts(observed, report, &extra, &mut self.gap);
         parts.facts.send_replace(Some(Arc::new(facts)));
     }
 
@@ -657,7 +668,7 @@ impl Driver {
             return;
         };
         let mut report = self.parts.report.subscribe();
-        let heard = Duration::from_millis(self.parts.settings.latest().report_interval_ms);
+        let report_interval = Duration::from_millis(self.parts.settings.latest().report_interval_ms);
         self.workers.spawn(async move {
             if runs {
                 let runs = |report: &Arc<Report>| {
@@ -665,7 +676,7 @@ impl Driver {
                     postgres.is_some_and(|postgres| postgres.state == PostgresState::Running)
                 };
                 let _ = tokio::time::timeout(SHOWN, report.when(runs)).await;
-                tokio::time::sleep(heard).await;
+                tokio::time::sleep(report_interval).await;
             }
             // The client may have disconnected.
             let _ = answer.send(done);
@@ -723,7 +734,7 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
     let Some(ops) = &parts.ops else { return found };
     found.extend(
         ops.filter
-            .complaints
+            .rejections
             .latest()
             .iter()
             .map(|text| Condition::new(Code::SettingRejected, text)),
@@ -743,13 +754,13 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
     found
 }
 
-fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerObservation {
+fn observe_server(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerObservation {
     ServerObservation {
         archive,
         why_not_started: ops.why_not_started(),
         refuses_login: ops.session.connections.refused(),
         conninfo: ops.conninfo(),
-        barred: ops.watchdog_trouble(false),
+        barred: ops.watchdog_error(false),
         unwatched: ops.watchdog_lost(),
         target_activity: ops.target.activity(),
         backups: Vec::new(),
@@ -762,14 +773,18 @@ fn vip_status(parts: &NodeParts, now: Moment) -> VipStatus {
     if vip.is_none_or(|vip| vip.role != VipRole::Proxy) {
         return VipStatus::No;
     }
-    let (lives, hold) = (parts.proxy_lives.latest(), parts.hold.latest());
+    let proxy_runs = parts.proxy_lives.latest();
+    let hold = parts.hold.latest();
     let yields = matriarch_core::decide::vip::yields(
         parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
         parts.pgbouncer.latest().summary(),
         &parts.config.name,
         &parts.answer.latest().digest,
     );
-    let (own, members) = (parts.report.subscribe().latest(), parts.answer.latest().digest);
+    let own = parts.report.subscribe().latest();
+    let members = parts.answer.latest().digest;
     let is_impaired = matriarch_core::decide::vip::is_impaired(&own, &members, &parts.settings.latest());
-    parts.vip_lease.look(lives && !yields && !is_impaired, hold, now)
+    parts
+        .vip_lease
+        .update(proxy_runs && !yields && !is_impaired, hold, now)
 }

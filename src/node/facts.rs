@@ -12,7 +12,7 @@ use matriarch_guard::{GuardState, WatchdogState};
 use matriarch_raft::{Peer, Status};
 use std::sync::Arc;
 
-/// What is shown besides what the node's core has seen.
+/// What is shown besides the core's observation.
 pub(super) struct ExtraFacts<'a> {
     /// The Raft group's status.
     pub(super) raft: &'a Status,
@@ -27,63 +27,73 @@ pub(super) struct ExtraFacts<'a> {
 }
 
 /// This node's view of the cluster.
-pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &ExtraFacts<'_>, gap: &mut Gap) -> Facts {
-    let (state, answer) = (&seen.state, &seen.answer);
+pub(super) fn facts(
+    observed: &Observation,
+    report: Arc<Report>,
+    extra: &ExtraFacts<'_>,
+    gap: &mut Gap,
+) -> Facts {
+    let state = &observed.state;
+    let answer = &observed.answer;
     let lease = LeaseStatus {
-        epoch: seen.lease.epoch,
-        until: seen.lease.until,
+        epoch: observed.lease.epoch,
+        until: observed.lease.until,
     };
-    let probe = seen.probe();
-    let guard = seen.config.postgresql.as_ref().map(|_| guard_status(seen));
-    let waiting = || shown.raft.waiting.as_deref().map(LeaderStatus::without_group);
+    let probe = observed.probe();
+    let guard = observed
+        .config
+        .postgresql
+        .as_ref()
+        .map(|_| guard_status(observed));
+    let waiting = || extra.raft.waiting.as_deref().map(LeaderStatus::without_group);
     // A group that is in service has a verdict of its own, and shows a conflict as a warning.
     let is_answered =
-        answer.standing.is_some() && seen.now.since(answer.at) < Facts::patience_ms(&seen.settings);
-    let conflict = shown.raft.conflict.as_ref().filter(|_| !is_answered);
+        answer.standing.is_some() && observed.now.since(answer.at) < Facts::patience_ms(&observed.settings);
+    let conflict = extra.raft.conflict.as_ref().filter(|_| !is_answered);
     let conflict = conflict.map(|conflict| LeaderStatus {
         rule: "group-conflict".to_owned(),
-        reason: super::group_conflict::describe(conflict, &seen.config),
+        reason: super::group_conflict::describe(conflict, &observed.config),
         ..LeaderStatus::default()
     });
     let mut facts = Facts {
-        me: seen.config.name.clone(),
-        scope: seen.config.scope.clone(),
+        me: observed.config.name.clone(),
+        scope: observed.config.scope.clone(),
         state: state.clone(),
-        settings: seen.settings.clone(),
+        settings: observed.settings.clone(),
         members: Arc::new(members(&answer.digest, &report)),
         members_at: answer.at,
         gate_open: report.serves,
         report,
         lease,
-        failsafe: seen.lease.is_vouched && seen.now < lease.until,
+        failsafe: observed.lease.is_vouched && observed.now < lease.until,
         writer_lease: writer_lease(state, lease, answer.writer_lease),
-        raft: raft_status(seen, shown),
+        raft: raft_status(observed, extra),
         walsenders: probe.map(|probe| probe.walsenders.clone()).unwrap_or_default(),
         latest_end: probe.and_then(|probe| probe.latest_end),
         standing: conflict.or_else(|| answer.standing.clone()).or_else(waiting),
         last_seen_s: answer.at_s,
         last_seen: answer.at,
-        loop_at: seen.now,
-        begun: shown.begun,
+        loop_at: observed.now,
+        begun: extra.begun,
         vitals: LocalObservations {
             guard,
             gap_ms: None,
-            proxy: shown.proxy.clone(),
+            proxy: extra.proxy.clone(),
         },
-        certificates: shown.certificates.all.clone(),
+        certificates: extra.certificates.all.clone(),
     };
-    facts.vitals.gap_ms = gap.observe(&facts, seen.now);
+    facts.vitals.gap_ms = gap.observe(&facts, observed.now);
     facts
 }
 
-fn guard_status(seen: &Observation) -> GuardStatus {
+fn guard_status(observed: &Observation) -> GuardStatus {
     let GuardState {
         connected,
         exits,
         fenced,
         watchdog,
         ..
-    } = seen.guard;
+    } = observed.guard;
     GuardStatus {
         connected,
         exits,
@@ -93,16 +103,16 @@ fn guard_status(seen: &Observation) -> GuardStatus {
             WatchdogState::Armed { .. } => WatchdogStatus::Armed,
             WatchdogState::Unusable(_) => WatchdogStatus::Failed,
         },
-        barred: seen.server.barred.is_some(),
+        barred: observed.server.barred.is_some(),
     }
 }
 
 /// The leader's list of reports, with this node's own newest report.
 fn members(digest: &[AgedReport], own: &Report) -> Vec<AgedReport> {
-    let others = digest.iter().filter(|seen| seen.report.member() != own.member());
+    let others = digest.iter().filter(|aged| aged.report.member() != own.member());
     let mut members: Vec<AgedReport> = others.cloned().collect();
     // Clocks are compared as of the moment at which the leader made its list.
-    let listed = digest.iter().find(|seen| seen.report.member() == own.member());
+    let listed = digest.iter().find(|aged| aged.report.member() == own.member());
     members.push(AgedReport {
         report: Report {
             sent_wall_ms: listed.and_then(AgedReport::wall_ms),
@@ -113,10 +123,10 @@ fn members(digest: &[AgedReport], own: &Report) -> Vec<AgedReport> {
     members
 }
 
-fn raft_status(seen: &Observation, shown: &ExtraFacts<'_>) -> RaftStatus {
-    let status = shown.raft;
+fn raft_status(observed: &Observation, extra: &ExtraFacts<'_>) -> RaftStatus {
+    let status = extra.raft;
     let name_of = |id: u64| {
-        let known = seen
+        let known = observed
             .state
             .members
             .values()
@@ -129,10 +139,11 @@ fn raft_status(seen: &Observation, shown: &ExtraFacts<'_>) -> RaftStatus {
     // A voter whose vote does not count alone yet is listed as a learner.
     let coming = |peer: &&Peer| status.coming.contains(&peer.id);
     let (coming, counted): (Vec<_>, Vec<_>) = status.voters.iter().partition(coming);
-    let patience_ms = Facts::patience_ms(&seen.settings);
+    let timeout_ms = Facts::patience_ms(&observed.settings);
     let is_silent = |peer: &&&Peer| {
-        let heard = name_of(peer.id).and_then(|name| shown.member_reports.silence_ms(&name, seen.now));
-        peer.id != status.id && heard.unwrap_or(seen.now.since(shown.begun)) >= patience_ms
+        let silence_ms =
+            name_of(peer.id).and_then(|name| extra.member_reports.silence_ms(&name, observed.now));
+        peer.id != status.id && silence_ms.unwrap_or(observed.now.since(extra.begun)) >= timeout_ms
     };
     let named = |peer: &&Peer| {
         let name = name_of(peer.id).map_or_else(|| peer.name.clone(), |name| name.0);
@@ -155,14 +166,15 @@ fn raft_status(seen: &Observation, shown: &ExtraFacts<'_>) -> RaftStatus {
 }
 
 /// The primary's lease: this node's own, else as reported by the leader. During a pause it does not expire.
-fn writer_lease(state: &State, own: LeaseStatus, heard: LeaseStatus) -> LeaseStatus {
+fn writer_lease(state: &State, own: LeaseStatus, reported: LeaseStatus) -> LeaseStatus {
     let Some((_, epoch)) = state.primacy.held() else {
         return LeaseStatus::default();
     };
-    let known = [own, heard].into_iter().filter(|lease| lease.epoch == epoch);
-    let until = match state.pause.is_on() {
-        true => Some(Moment(u64::MAX)),
-        false => known.map(|lease| lease.until).max(),
+    let known = [own, reported].into_iter().filter(|lease| lease.epoch == epoch);
+    let until = if state.pause.is_on() {
+        Some(Moment(u64::MAX))
+    } else {
+        known.map(|lease| lease.until).max()
     };
     LeaseStatus {
         epoch,

@@ -53,19 +53,19 @@ pub struct FenceNotice {
 impl FenceNotice {
     /// Reads the end of the WAL and notifies every voter; returns how many have received the notice.
     pub async fn speak(self) -> Result<usize, Failure> {
-        let courier = Arc::new(MessageSender::new(&self.raft).map_err(Failure::permanent)?);
+        let sender = Arc::new(MessageSender::new(&self.raft).map_err(Failure::permanent)?);
         let message = Arc::new(self.message().await);
         let tasks: Vec<_> = self
             .note
             .peers
             .into_iter()
-            .map(|peer| tokio::spawn(tell(courier.clone(), peer, message.clone())))
+            .map(|peer| tokio::spawn(notify(sender.clone(), peer, message.clone())))
             .collect();
-        let mut heard = 0;
+        let mut notified = 0;
         for task in tasks {
-            heard += usize::from(task.await.unwrap_or(false));
+            notified += usize::from(task.await.unwrap_or(false));
         }
-        Ok(heard)
+        Ok(notified)
     }
 
     async fn message(&self) -> PeerMessage {
@@ -103,7 +103,7 @@ impl FenceNotice {
     }
 }
 
-async fn tell(courier: Arc<MessageSender>, peer: String, message: Arc<PeerMessage>) -> bool {
+async fn notify(sender: Arc<MessageSender>, peer: String, message: Arc<PeerMessage>) -> bool {
     let begun = clock::now();
     loop {
         let mut message = PeerMessage::clone(&message);
@@ -111,7 +111,7 @@ async fn tell(courier: Arc<MessageSender>, peer: String, message: Arc<PeerMessag
             report.sent_at = clock::now();
         }
         let bytes = envelope::seal(Kind::Message, &message);
-        match courier.deliver(&peer, bytes, ATTEMPT).await {
+        match sender.deliver(&peer, bytes, ATTEMPT).await {
             Ok(reply) if envelope::open::<PeerReply>(Kind::Reply, &reply).is_ok() => return true,
             Ok(_) => {}
             Err(why) => tracing::debug!("{why}"),

@@ -25,7 +25,7 @@ impl Gap {
             }
             self.served = Some((mine, now));
         } else {
-            self.served = self.served.max(elsewhere(facts));
+            self.served = self.served.max(served_by_others(facts));
         }
         let (holder, epoch) = facts.state.primacy.held()?;
         let (measured, gap_ms) = self.measured?;
@@ -34,17 +34,17 @@ impl Gap {
 }
 
 /// The newest epoch that another node reports to serve, and when it did.
-fn elsewhere(facts: &Facts) -> Option<(Epoch, Moment)> {
+fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment)> {
     let others = facts
         .members
         .iter()
-        .filter(|seen| *seen.report.member() != facts.me);
-    let serving = others.filter_map(|seen| {
-        let postgres = seen.report.postgres.as_ref()?;
+        .filter(|aged| *aged.report.member() != facts.me);
+    let serving = others.filter_map(|aged| {
+        let postgres = aged.report.postgres.as_ref()?;
         let serves = postgres.role == Role::Primary && postgres.state == PostgresState::Running;
-        match seen.report.epoch_claim {
+        match aged.report.epoch_claim {
             EpochClaim::Holding { epoch } if serves => {
-                let at = Moment(facts.members_at.0.saturating_sub(seen.age_ms));
+                let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
                 Some((epoch, at))
             }
             _ => None,

@@ -24,22 +24,24 @@ pub(super) fn describe(conflict: &Conflict, config: &Config) -> String {
             } else {
                 format!("run `matriarch list` on {survivor} for the command that continues with its data")
             };
-            let alternative = match with_data {
-                true => format!(
-                    "; if another node may have more WAL, move raft.data_dir away on {survivor} instead and run \
-                     `matriarch bootstrap`"
-                ),
-                false => String::new(),
+            let alternative = if *with_data {
+                format!(
+                    "; if another node may have more WAL, move raft.data_dir away on {survivor} instead \
+                     and run `matriarch bootstrap`"
+                )
+            } else {
+                String::new()
             };
             format!(
-                "the Raft group has lost its majority: {} no longer have their Raft directories. Hint: {hint}{alternative}",
+                "the Raft group has lost its majority: {} no longer have their Raft directories. Hint: \
+                 {hint}{alternative}",
                 replaced.join(" and ")
             )
         }
         Conflict::OtherGroup { ours, theirs } => format!(
-            "{ours} and {theirs} belong to different Raft groups of cluster {}, and both groups may have accepted writes. \
-             Hint: choose one; on every node of the other, stop the daemon, move raft.data_dir and postgresql.data_dir \
-             away, and start it",
+            "{ours} and {theirs} belong to different Raft groups of cluster {}, and both groups may \
+             have accepted writes. Hint: choose one; on every node of the other, stop the daemon, move \
+             raft.data_dir and postgresql.data_dir away, and start it",
             config.scope
         ),
     }

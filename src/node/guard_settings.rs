@@ -1,4 +1,4 @@
-//! Keeps the guard's orders current: the notice to send if the daemon cannot, and the watchdog to feed.
+//! Keeps the guard's settings current: the notice to send if the daemon cannot, and the watchdog to feed.
 
 use super::fence_notice::Note;
 use matriarch_base::clock;
@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Time within which the orders follow a change of their inputs, ms. A new guard gets them at once.
-const LOOK_EVERY_MS: u64 = 500;
+/// Time within which the settings follow a change of their inputs, ms. A new guard gets them at once.
+const CHECK_INTERVAL_MS: u64 = 500;
 
-/// Inputs from which the guard's orders are computed.
+/// Inputs from which the guard's settings are computed.
 pub struct GuardSettings {
-    /// The guard that receives the orders.
+    /// The guard that receives the settings.
     pub guard: Guard,
     /// The node file.
     pub config: watch::Receiver<Arc<Config>>,
@@ -33,33 +33,34 @@ pub struct GuardSettings {
 impl GuardSettings {
     /// Runs until aborted.
     pub async fn run(self) {
-        let (mut watch, mut report) = (self.guard.watch(), self.report.clone());
+        let mut watch = self.guard.watch();
+        let mut report = self.report.clone();
         let mut settings = self.settings.clone();
-        let mut given = None;
-        let mut told = WatchdogState::Off;
+        let mut sent = None;
+        let mut last_watchdog = WatchdogState::Off;
         loop {
-            let looked = clock::now();
+            let checked_at = clock::now();
             let state = watch.latest_and_update();
-            let orders = (self.guard.pid(), self.messenger(), self.watchdog());
-            if state.connected && given.as_ref() != Some(&orders) {
-                match self.guard.order(orders.1.clone(), orders.2.clone()).await {
-                    Ok(()) => given = Some(orders),
+            let desired = (self.guard.pid(), self.messenger(), self.watchdog());
+            if state.connected && sent.as_ref() != Some(&desired) {
+                match self.guard.order(desired.1.clone(), desired.2.clone()).await {
+                    Ok(()) => sent = Some(desired),
                     Err(why) => tracing::warn!("could not send settings to the guard: {why}"),
                 }
             }
             if let WatchdogState::Unusable(why) = state.watchdog
-                && told != state.watchdog
+                && last_watchdog != state.watchdog
             {
                 let device = self.config.latest().watchdog.device.clone();
                 let device = device.display();
                 tracing::warn!("watchdog {device} is not protecting this node: {why}");
             }
-            told = state.watchdog;
+            last_watchdog = state.watchdog;
             tokio::select! {
                 changed = watch.changed() => if changed.is_err() { return },
                 // Until the cluster has a configuration, the ttl is the default, and the watchdog's timeout would be 1 s.
                 Ok(()) = settings.changed() => {}
-                () = passed(&mut report, looked) => {}
+                () = next_report(&mut report, checked_at) => {}
             }
         }
     }
@@ -109,11 +110,11 @@ impl GuardSettings {
     }
 }
 
-/// Waits for the first report after `LOOK_EVERY_MS`. The node loop publishes one with every pass; a timer would wake an
+/// Waits for the first report after `CHECK_INTERVAL_MS`. The node loop publishes one with every pass; a timer would wake an
 /// idle node once more.
-async fn passed(report: &mut watch::Receiver<Arc<Report>>, looked: Moment) {
+async fn next_report(report: &mut watch::Receiver<Arc<Report>>, checked_at: Moment) {
     while report.changed().await.is_ok() {
-        if clock::now().since(looked) >= LOOK_EVERY_MS {
+        if clock::now().since(checked_at) >= CHECK_INTERVAL_MS {
             return;
         }
     }

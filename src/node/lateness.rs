@@ -17,8 +17,8 @@ const USUAL_MS: u64 = 60;
 
 /// Recent delays.
 pub struct Lateness {
-    least_ms: u64,
-    seen: Mutex<VecDeque<(Moment, u64)>>,
+    min_ms: u64,
+    samples: Mutex<VecDeque<(Moment, u64)>>,
     /// By voter, a bit for each of the last 32 reports whose response was late.
     responses: Mutex<BTreeMap<u64, u32>>,
 }
@@ -27,20 +27,20 @@ impl Lateness {
     /// `real_time`: whether the threads have real-time priority.
     pub fn new(real_time: bool) -> Self {
         Self {
-            least_ms: if real_time { 0 } else { ORDINARY_DELAY_MS },
-            seen: Mutex::default(),
+            min_ms: if real_time { 0 } else { ORDINARY_DELAY_MS },
+            samples: Mutex::default(),
             responses: Mutex::default(),
         }
     }
 
     /// Records that something ran `late_ms` after it was due.
     pub fn note(&self, late_ms: u64, now: Moment) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        while seen.front().is_some_and(|(at, _)| now.since(*at) > WINDOW_MS) {
-            seen.pop_front();
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        while samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW_MS) {
+            samples.pop_front();
         }
         if late_ms > USUAL_MS {
-            seen.push_back((now, late_ms));
+            samples.push_back((now, late_ms));
         }
     }
 
@@ -63,11 +63,11 @@ impl Lateness {
 
     /// The delay to expect, ms: one that was reached three times within ten seconds.
     pub fn ms(&self, now: Moment) -> u64 {
-        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let recent = seen.iter().filter(|(at, _)| now.since(*at) <= WINDOW_MS);
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = samples.iter().filter(|(at, _)| now.since(*at) <= WINDOW_MS);
         let mut delays: Vec<u64> = recent.map(|(_, late_ms)| *late_ms).collect();
         delays.sort_unstable_by(|a, b| b.cmp(a));
-        delays.get(TIMES - 1).copied().unwrap_or(0).max(self.least_ms)
+        delays.get(TIMES - 1).copied().unwrap_or(0).max(self.min_ms)
     }
 }
 

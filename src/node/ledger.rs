@@ -28,7 +28,8 @@ pub enum LedgerError {
     },
     /// The content is invalid.
     #[error(
-        "{path} is damaged: {why}. Hint: stop this node, remove its Raft directory, and start it to rejoin the cluster"
+        "{path} is damaged: {why}. Hint: stop this node, remove its Raft directory, and start it to \
+         rejoin the cluster"
     )]
     Damaged {
         /// The file.
@@ -38,8 +39,8 @@ pub enum LedgerError {
     },
     /// A newer release has used the directory in a way that excludes a downgrade.
     #[error(
-        "cannot downgrade to Matriarch {}: {path} has format {found}, and this version supports only format {VERSION}. Nothing was \
-         changed. Hint: install the newer version again",
+        "cannot downgrade to Matriarch {}: {path} has format {found}, and this version supports only \
+         format {VERSION}. Nothing was changed. Hint: install the newer version again",
         env!("CARGO_PKG_VERSION")
     )]
     Newer {
@@ -74,7 +75,8 @@ impl Ledger {
     /// Reads the file; without one the facts are new.
     pub fn open(dir: &Path) -> Result<(Self, LedgerRecord), LedgerError> {
         Self::refuse_downgrade(dir)?;
-        let (path, ledger) = (dir.join(FILE), Self { dir: dir.to_owned() });
+        let path = dir.join(FILE);
+        let ledger = Self { dir: dir.to_owned() };
         match fs::read(&path) {
             Ok(bytes) => {
                 let facts: LedgerRecord =

@@ -27,7 +27,7 @@ impl LocalSettings {
         }
     }
 
-    /// What PostgreSQL's programs and files need of them.
+    /// What PostgreSQL's binaries and files need of them.
     pub(super) fn setup(&self) -> postgres::Setup {
         setup(&self.config, &self.section, &self.shared)
     }
@@ -88,7 +88,7 @@ fn default_socket_dir() -> std::path::PathBuf {
     place.to_owned()
 }
 
-/// What PostgreSQL's programs and files need of a node file and the shared settings.
+/// What PostgreSQL's binaries and files need of a node file and the shared settings.
 pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) -> postgres::Setup {
     let socket = section
         .parameters

@@ -17,7 +17,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Starts empty; the log or a snapshot fills it.
+    /// Starts empty; the Raft log or a snapshot fills it.
     pub fn new(
         publish: watch::Sender<Arc<State>>,
         settings: watch::Sender<Arc<Settings>>,
@@ -40,7 +40,8 @@ impl Replica {
                         matriarch_core::config::without_commands(&mut settings);
                         for key in matriarch_core::config::changed_commands("{}", &self.state.config) {
                             tracing::warn!(
-                                "dynamic configuration: {key} is ignored while postgresql.dynamic_commands is false"
+                                "dynamic configuration: {key} is ignored while \
+                                 postgresql.dynamic_commands is false"
                             );
                         }
                     }

@@ -23,12 +23,12 @@ use tokio::sync::watch;
 const ENFORCED_WITHIN: Duration = Duration::from_millis(500);
 
 /// Interval of checks whether a standby or a client delays a shutdown.
-const LOOK_AT_STREAMS: Duration = Duration::from_millis(250);
+const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Access to the local PostgreSQL.
 #[derive(Clone)]
 pub struct PostgresOps {
-    /// Its programs and files.
+    /// Its binaries and files.
     pub postgres: Postgres,
     /// Its SQL connections.
     pub session: Session,
@@ -37,7 +37,7 @@ pub struct PostgresOps {
     pub(super) settings: LocalSettings,
     /// Keeps settings from it with which it would not start.
     pub(super) filter: SettingsFilter,
-    pub(super) start_words: StartErrorCapture,
+    pub(super) start_error: StartErrorCapture,
     /// `primary_conninfo` as it was written last.
     conninfo: watch::Sender<String>,
     /// The target instance of a major upgrade.
@@ -47,7 +47,7 @@ pub struct PostgresOps {
 }
 
 impl PostgresOps {
-    /// Checks programs, version and ownership; changes nothing.
+    /// Checks binaries, version and ownership; changes nothing.
     pub fn check(config: &Config, section: &PostgresConfig) -> Result<Postgres, postgres::PostgresError> {
         Postgres::new(setup(config, section, &Shared::default()))
     }
@@ -65,8 +65,8 @@ impl PostgresOps {
         };
         let postgres = Postgres::new(settings.setup())?;
         let session = Session::new(&postgres);
-        let start_words = StartErrorCapture::default();
-        start_words.go_on(postgres.postmaster(), &guard);
+        let start_error = StartErrorCapture::default();
+        start_error.resume(postgres.postmaster(), &guard);
         let old_data = postgres.old_data();
         tokio::task::spawn_blocking(move || {
             if let Err(why) = old_data.finish_removals() {
@@ -74,7 +74,7 @@ impl PostgresOps {
             }
         });
         Ok(Self {
-            start_words,
+            start_error,
             filter: SettingsFilter::new(
                 postgres.clone(),
                 guard.clone(),
@@ -94,23 +94,20 @@ impl PostgresOps {
     pub fn renewed(&self, config: Arc<Config>) -> Self {
         let mut renewed = self.clone();
         renewed.apply(self.settings.reread(config));
-        if UpgradeData::of(&renewed.postgres).programs_dir() != UpgradeData::of(&self.postgres).programs_dir()
-        {
+        if UpgradeData::of(&renewed.postgres).bin_dir() != UpgradeData::of(&self.postgres).bin_dir() {
             renewed.warn_of_programs();
         }
         renewed
     }
 
-    /// Says that the node file names the programs of a former version.
+    /// Warns if the node file names the binaries of a former version.
     pub fn warn_of_programs(&self) {
-        let (configured, used) = (
-            &self.settings.section.bin_dir,
-            UpgradeData::of(&self.postgres).programs_dir(),
-        );
+        let configured = &self.settings.section.bin_dir;
+        let used = UpgradeData::of(&self.postgres).bin_dir();
         if let Some(configured) = configured.as_ref().filter(|configured| **configured != used) {
             tracing::warn!(
-                "postgresql.bin_dir: the binaries in {} do not match the version of the data directory; using {} instead. Hint: \
-                 update postgresql.bin_dir",
+                "postgresql.bin_dir: the binaries in {} do not match the version of the data directory; \
+                 using {} instead. Hint: update postgresql.bin_dir",
                 configured.display(),
                 used.display()
             );
@@ -118,7 +115,7 @@ impl PostgresOps {
     }
 
     /// Replaces the shared settings.
-    pub fn heed(&mut self, shared: &Shared) {
+    pub fn set_shared_settings(&mut self, shared: &Shared) {
         if self.settings.shared != *shared {
             self.apply(LocalSettings {
                 shared: shared.clone(),
@@ -177,7 +174,7 @@ impl PostgresOps {
         recovery: Option<BTreeMap<String, String>>,
     ) -> Result<(), Failure> {
         self.filter.members.send_replace(wanted.members.clone());
-        let mut effective = self.filter.sound(self.effective(&wanted.settings)).await;
+        let mut effective = self.filter.accepted(self.effective(&wanted.settings)).await;
         if let Some(standby_cluster) = &wanted.standby_cluster {
             effective.recovery.extend(standby_cluster.recovery.clone());
         }
@@ -296,7 +293,7 @@ impl PostgresOps {
         self.remove_half_segments().await?;
         let node_files = self.node_files();
         blocking(move || node_files.forget()).await?;
-        let mut effective = self.filter.sound(self.effective(settings)).await;
+        let mut effective = self.filter.accepted(self.effective(settings)).await;
         self.filter
             .make_run_dirs(&effective, &self.settings.section.parameters)
             .await?;
@@ -313,11 +310,11 @@ impl PostgresOps {
         effective.command_line.extend(self.fixed.iter().cloned());
         let spec = postmaster.start_spec(&effective.command_line);
         let spec = self
-            .start_words
+            .start_error
             .keep(spec, postmaster, &self.guard, !self.fixed.is_empty());
         let spec = StartSpec { epoch, ..spec };
         self.guard.start(spec).await?;
-        self.filter.begins(&effective).await;
+        self.filter.record_start(&effective).await;
         Ok(!raised.is_empty())
     }
 
@@ -338,7 +335,7 @@ impl PostgresOps {
 
     /// PostgreSQL's own message about its failed start.
     pub fn why_not_started(&self) -> Option<String> {
-        self.start_words.why()
+        self.start_error.why()
     }
 
     /// The copies of WAL that rewinds and reinitializations have discarded.
@@ -368,7 +365,7 @@ impl PostgresOps {
     pub fn watchdog_lost(&self) -> Option<String> {
         let state = self.guard.watch().latest().watchdog;
         matches!(state, WatchdogState::Unusable(_))
-            .then(|| self.watchdog_trouble(true))
+            .then(|| self.watchdog_error(true))
             .flatten()
     }
 
@@ -378,7 +375,7 @@ impl PostgresOps {
         let armed = watch.when(|state| state.armed.is_some_and(|(of, _)| of == epoch));
         match tokio::time::timeout(ENFORCED_WITHIN, armed).await {
             Ok(Ok(_)) => self
-                .watchdog_trouble(true)
+                .watchdog_error(true)
                 .map_or(Ok(()), |why| Err(Failure::Transient(why))),
             _ => Err(transient!(
                 "timed out waiting for the guard process to start enforcing the primary's lease"
@@ -388,7 +385,7 @@ impl PostgresOps {
 
     /// Why this node may not be primary where a watchdog is required: the device cannot be used or, after a deadline was set
     /// (`armed`), does not run. Checks permissions only: opening the device would start it.
-    pub fn watchdog_trouble(&self, armed: bool) -> Option<String> {
+    pub fn watchdog_error(&self, armed: bool) -> Option<String> {
         let watchdog = &self.settings.config.watchdog;
         if watchdog.mode != config::WatchdogMode::Required {
             return None;
@@ -409,23 +406,24 @@ impl PostgresOps {
         ))
     }
 
-    /// Whether every process of the data directory ends within `patience`.
-    pub async fn gone_within(&self, patience: Duration) -> bool {
+    /// Whether every process of the data directory ends within `timeout`.
+    pub async fn gone_within(&self, timeout: Duration) -> bool {
         let mut watch = self.guard.watch();
         let gone = watch.when(|state| state.postmaster.is_none() && state.clean);
-        tokio::time::timeout(patience, gone)
+        tokio::time::timeout(timeout, gone)
             .await
             .is_ok_and(|waited| waited.is_ok())
     }
 
     /// Like [`gone_within`](Self::gone_within), for a server that is shutting down. Ends streams of standbys that receive
     /// nothing and logins that have stalled, because they would delay it.
-    pub async fn stops_within(&self, patience: Duration) -> bool {
-        let bound = clock::now().plus(u64::try_from(patience.as_millis()).unwrap_or(u64::MAX));
-        let (mut streams, mut logins) = (Streams::default(), Vec::new());
+    pub async fn stops_within(&self, timeout: Duration) -> bool {
+        let deadline = clock::now().plus(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
+        let mut streams = Streams::default();
+        let mut logins = Vec::new();
         loop {
-            let left = Duration::from_millis(bound.since(clock::now()));
-            if self.gone_within(left.min(LOOK_AT_STREAMS)).await {
+            let left = Duration::from_millis(deadline.since(clock::now()));
+            if self.gone_within(left.min(SHUTDOWN_CHECK_INTERVAL)).await {
                 return true;
             }
             if left.is_zero() {
@@ -435,13 +433,13 @@ impl PostgresOps {
                 continue;
             };
             let server = self.postgres.postmaster();
-            let look = move || {
+            let unblock = move || {
                 server.wake_children(postmaster);
-                server.end_still_streams(postmaster, &mut streams, clock::now());
+                server.end_stalled_streams(postmaster, &mut streams, clock::now());
                 server.end_stalled_logins(postmaster, &mut logins);
                 (streams, logins)
             };
-            (streams, logins) = tokio::task::spawn_blocking(look).await.unwrap_or_default();
+            (streams, logins) = tokio::task::spawn_blocking(unblock).await.unwrap_or_default();
         }
     }
 
@@ -452,7 +450,7 @@ impl PostgresOps {
         Ok(())
     }
 
-    /// Why this PostgreSQL would refuse, or not start with, a node file that was read again; one sentence each.
+    /// Why this PostgreSQL would refuse, or not start with, a node file that was read again; one message each.
     pub(super) async fn refuses_file(&self, file: &Config, settings: &Settings) -> Result<(), Vec<String>> {
         let Some(section) = &file.postgresql else {
             return Ok(());
@@ -465,7 +463,7 @@ impl PostgresOps {
         let fresh = fresh.map(|(name, value)| (name.clone(), value.clone()));
         let refused = self
             .filter
-            .refuses(&fresh.collect(), (&before, &after), Scope::ThisNode)
+            .refuses(&fresh.collect(), &before, &after, Scope::ThisNode)
             .await;
         if refused.is_empty() { Ok(()) } else { Err(refused) }
     }

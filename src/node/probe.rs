@@ -1,9 +1,9 @@
 //! Probes the local PostgreSQL by SQL, at every interval and on request, without delaying the node loop.
 //!
-//! A server that starts or stops is not probed before `postmaster.pid` says that it accepts connections: each attempt
+//! A server that starts or stops is not probed before `postmaster.pid` shows that it accepts connections: each attempt
 //! would write a line to its log.
 //!
-//! A probe that takes longer than a second continues: on a saturated processor, one that was restarted every second would
+//! A probe that takes longer than a second continues: on a saturated CPU, one that was restarted every second would
 //! never be answered, and the server would count as hung.
 
 use matriarch_base::clock;
@@ -29,12 +29,12 @@ const LOST: Duration = Duration::from_secs(30);
 /// Interval of checks how far back the server's WAL reaches, ms.
 const OLDEST_EVERY_MS: u64 = 5_000;
 /// Time from the first answer to the first renewal of the spare connections, and the interval of further ones, ms.
-const FIRST_LOG_IN_MS: u64 = 2_000;
-const LOG_IN_EVERY_MS: u64 = 30_000;
+const FIRST_LOGIN_MS: u64 = 2_000;
+const LOGIN_INTERVAL_MS: u64 = 30_000;
 /// How long the shared memory of a stopped server is kept, unless another one starts; longer than a change of primary takes.
 const FREE_MEMORY_AFTER: Duration = Duration::from_secs(2);
 
-/// Reads what the server's files say beside its answer: the beginning of its newest timeline, and of its oldest WAL. A disk
+/// Reads from the server's files what a probe lacks: the beginning of its newest timeline, and of its oldest WAL. A disk
 /// may hang while the server answers, so nothing waits for this.
 #[derive(Default)]
 struct Files {
@@ -45,7 +45,7 @@ struct Files {
 
 impl Files {
     /// Starts to read what an answer makes worth reading; the result is added to the published one.
-    fn look(
+    fn refresh(
         &mut self,
         postgres: &Postgres,
         probe: &Probe,
@@ -69,7 +69,8 @@ impl Files {
         if is_due {
             self.oldest_at = now;
         }
-        let (wal, publish) = (postgres.wal(), publish.clone());
+        let wal = postgres.wal();
+        let publish = publish.clone();
         let pid = publish.latest().postmaster;
         self.reading = Some(tokio::task::spawn_blocking(move || {
             let fork = unread.and_then(|newest| wal.fork_of(newest));
@@ -99,7 +100,8 @@ async fn restored_timeline(postgres: &Postgres, probe: &Probe) -> Option<Timelin
 
 /// Probes the postmaster that `postmaster` names, until its sender is dropped.
 pub async fn run(
-    (postgres, session): (Postgres, Session),
+    postgres: Postgres,
+    session: Session,
     mut postmaster: watch::Receiver<Option<i32>>,
     mut poke: watch::Receiver<u64>,
     settings: watch::Receiver<Arc<Settings>>,
@@ -107,7 +109,7 @@ pub async fn run(
 ) {
     let mut asked_at = Moment(0);
     let mut pause_ms = STARTING.first_ms;
-    let mut log_in_at = Moment(0);
+    let mut login_at = Moment(0);
     let mut asking = None;
     let mut files = Files::default();
     loop {
@@ -126,7 +128,8 @@ pub async fn run(
         let status = postgres.postmaster().status(running).await;
         let now = clock::now();
         if !same {
-            (asked_at, log_in_at) = (now, now.plus(FIRST_LOG_IN_MS));
+            asked_at = now;
+            login_at = now.plus(FIRST_LOGIN_MS);
             asking = None;
             files = Files::default();
         }
@@ -173,8 +176,8 @@ pub async fn run(
         if answered {
             pause_ms = STARTING.first_ms;
         }
-        if answered && now >= log_in_at {
-            log_in_at = now.plus(LOG_IN_EVERY_MS);
+        if answered && now >= login_at {
+            login_at = now.plus(LOGIN_INTERVAL_MS);
             let session = session.clone();
             // It has a timeout, and nothing waits for it.
             tokio::spawn(async move { session.connections.renew_spares().await });
@@ -183,21 +186,21 @@ pub async fn run(
         publish.send_modify(|probed| {
             let known = std::mem::replace(probed, next);
             if known.postmaster == probed.postmaster {
-                (probed.fork, probed.oldest) = (known.fork, known.oldest);
+                probed.fork = known.fork;
+                probed.oldest = known.oldest;
             }
         });
         if let Some(probe) = answer {
-            files.look(&postgres, &probe, &publish, clock::now());
+            files.refresh(&postgres, &probe, &publish, clock::now());
         }
         if asking.is_some() {
             continue;
         }
-        let wait = match answered {
-            true => {
-                let taken_ms = clock::now().since(asked_at);
-                Duration::from_millis(settings.latest().report_interval_ms.saturating_sub(taken_ms))
-            }
-            false => Duration::from_millis(pause_ms),
+        let wait = if answered {
+            let taken_ms = clock::now().since(asked_at);
+            Duration::from_millis(settings.latest().report_interval_ms.saturating_sub(taken_ms))
+        } else {
+            Duration::from_millis(pause_ms)
         };
         tokio::select! {
             () = tokio::time::sleep(wait) => {}

@@ -9,18 +9,19 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 
 /// Timeout of a connection attempt on a local network.
-const PATIENCE: Duration = Duration::from_millis(150);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// What the primary's node answers.
 pub(super) async fn reach(primary: &Primary, group: &Group) -> Reachability {
     let address = primary.postgres.to_string();
-    let patience = PATIENCE + group.longest_round_trip();
-    match tokio::time::timeout(patience, TcpStream::connect(address)).await {
+    let timeout = CONNECT_TIMEOUT + group.longest_round_trip();
+    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Reachability::Answers,
         Ok(Err(why)) if why.kind() == ErrorKind::ConnectionRefused => {
-            match group.is_refused_by(primary.id, patience).await {
-                true => Reachability::Refuses,
-                false => Reachability::Silent,
+            if group.is_refused_by(primary.id, timeout).await {
+                Reachability::Refuses
+            } else {
+                Reachability::Silent
             }
         }
         _ => Reachability::Silent,

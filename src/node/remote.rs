@@ -54,21 +54,24 @@ impl RemotePoller {
         let mut interval_ms = 0;
         let mut reports = self.report.clone();
         loop {
-            let (state, report) = (self.state.latest(), reports.latest());
+            let state = self.state.latest();
+            let report = reports.latest();
             let postgres = self
                 .postgres
                 .latest()
                 .filter(|_| state.primacy.holder() == Some(report.member()));
-            let upstream = match postgres.is_some() && state.primacy.is_standby() {
-                true => self.config.latest().upstream_servers(&self.settings.latest()),
-                false => Vec::new(),
+            let upstream = if postgres.is_some() && state.primacy.is_standby() {
+                self.config.latest().upstream_servers(&self.settings.latest())
+            } else {
+                Vec::new()
             };
             let is_unlisted = |chosen: &mut Arc<RemoteServer>| !upstream.contains(&chosen.endpoint);
             self.chosen
                 .send_if_modified(|chosen| chosen.take_if(is_unlisted).is_some());
-            let has_work = match state.primacy.is_standby() {
-                true => !upstream.is_empty(),
-                false => !state.remote_clusters.is_empty() || !followers(&report).is_empty(),
+            let has_work = if state.primacy.is_standby() {
+                !upstream.is_empty()
+            } else {
+                !state.remote_clusters.is_empty() || !followers(&report).is_empty()
             };
             let mut survey = Survey::default();
             if let Some(postgres) = postgres.filter(|_| has_work) {
@@ -76,11 +79,12 @@ impl RemotePoller {
                 if let Err(why) = postgres.ensure_pgpass().await {
                     tracing::debug!("{why}");
                 }
-                match state.primacy.is_standby() {
-                    true => survey
+                if state.primacy.is_standby() {
+                    survey
                         .connected
-                        .extend(self.poll_upstream(&postgres, upstream, streams(&report)).await),
-                    false => poll_standby_clusters(&postgres, &state, followers(&report), &mut survey).await,
+                        .extend(self.poll_upstream(&postgres, upstream, streams(&report)).await)
+                } else {
+                    poll_standby_clusters(&postgres, &state, followers(&report), &mut survey).await
                 }
             }
             let is_quiet = survey.known.len() == state.remote_clusters.len()
@@ -108,12 +112,11 @@ impl RemotePoller {
         endpoints: Vec<Endpoint>,
         is_streaming: bool,
     ) -> Option<ClusterInfo> {
-        let (current, system_id) = (self.chosen.latest(), self.state.latest().system_id);
+        let current = self.chosen.latest();
+        let system_id = self.state.latest().system_id;
         let identify = |endpoint: Endpoint| {
-            let (postgres, known) = (
-                postgres.clone(),
-                current.clone().filter(|known| known.endpoint == endpoint),
-            );
+            let postgres = postgres.clone();
+            let known = current.clone().filter(|known| known.endpoint == endpoint);
             async move { postgres.identify_remote(endpoint, known.as_deref()).await }
         };
         let mut answers = Vec::new();
@@ -154,7 +157,10 @@ impl RemotePoller {
             Some(RewindSource::Ready) => RewindSource::Ready,
             _ => postgres.rewind_source(&next).await.unwrap_or_else(|why| {
                 if before == Some(RewindSource::NotYet) {
-                    tracing::warn!("pg_rewind cannot connect to the upstream primary, so a member that diverges is cloned instead: {why}");
+                    tracing::warn!(
+                        "pg_rewind cannot connect to the upstream primary, so a member that diverges is \
+                         cloned instead: {why}"
+                    );
                 }
                 // One failure may be that of a restart.
                 before.map_or(RewindSource::NotYet, |_| RewindSource::Unusable)
@@ -228,11 +234,10 @@ async fn ask_all<T: Send + 'static, F: Future<Output = Result<T, PostgresError>>
     endpoints: Vec<Endpoint>,
     ask: impl Fn(Endpoint) -> F,
 ) -> Result<Vec<T>, PostgresError> {
-    let (began, mut asked) = (
-        clock::now(),
-        endpoints.into_iter().map(ask).collect::<JoinSet<_>>(),
-    );
-    let (mut answers, mut error) = (Vec::new(), None);
+    let began = clock::now();
+    let mut asked = endpoints.into_iter().map(ask).collect::<JoinSet<_>>();
+    let mut answers = Vec::new();
+    let mut error = None;
     while answers.is_empty()
         && let Some(Ok(answer)) = asked.join_next().await
     {

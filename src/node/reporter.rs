@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// Longest time between two checks of the list of voters.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a voter's response; then a newer report is sent.
-const ASK_DEADLINE: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A response that takes longer on a local network has probably waited for a TCP retransmission, which takes 200 ms.
 const LATE: Duration = Duration::from_millis(180);
 /// Largest number of unanswered reports to one voter on a local network.
@@ -80,7 +80,7 @@ impl Reporter {
             }
             tokio::select! {
                 _ = status.changed() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
@@ -100,8 +100,8 @@ impl Reporter {
             due = Some(now.plus(self.settings.latest().report_interval_ms));
             let next = tokio::time::sleep(interval);
             tokio::pin!(next);
-            let on_their_way = (4 * self.group.longest_round_trip()).div_duration_f32(interval) as usize;
-            let full = asked.len() >= UNANSWERED + on_their_way;
+            let in_flight = (4 * self.group.longest_round_trip()).div_duration_f32(interval) as usize;
+            let full = asked.len() >= UNANSWERED + in_flight;
             if self.held_lease.may_report(now) && !full {
                 asked.spawn(self.clone().ask(id, own, now));
             }
@@ -137,12 +137,12 @@ impl Reporter {
         self.held_lease.note_position(position);
         if own {
             let reply = self.peer_service.receive(report, now).await;
-            self.take(reply);
+            self.handle_reply(reply);
         } else {
             let message = envelope::seal(Kind::Message, &PeerMessage::Report(Box::new(report)));
             // Every voter is asked: which one leads may be known here later than there.
             let mut reply = std::pin::pin!(async {
-                let bytes = self.group.report(id, message, ASK_DEADLINE).await.ok()?;
+                let bytes = self.group.report(id, message, RESPONSE_TIMEOUT).await.ok()?;
                 envelope::open::<PeerReply>(Kind::Reply, &bytes).ok()
             });
             let timely = tokio::time::timeout(LATE + 3 * self.group.longest_round_trip(), &mut reply).await;
@@ -161,12 +161,12 @@ impl Reporter {
                 Err(_) => reply.await,
             };
             if let Some(reply) = reply {
-                self.take(reply);
+                self.handle_reply(reply);
             }
         }
     }
 
-    fn take(&self, reply: PeerReply) {
+    fn handle_reply(&self, reply: PeerReply) {
         let PeerReply::Answer(answer) = reply else { return };
         let ReportResponse {
             sent_at,

@@ -15,13 +15,13 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(60);
 /// Checks a change of the dynamic configuration against this node's timings and its PostgreSQL, so that an unusable change
 /// is refused before it is agreed on.
 pub(super) async fn validate(
-    seen: Observation,
+    observed: Observation,
     ops: Option<PostgresOps>,
     change: String,
     whole: bool,
 ) -> RequestResult {
-    let old = &seen.settings;
-    let found = match suitable(&seen.config, &seen.state.config, old, &change, whole) {
+    let old = &observed.settings;
+    let found = match change_effect(&observed.config, &observed.state.config, old, &change, whole) {
         Ok(found) => found,
         Err(refusal) => return refusal.into(),
     };
@@ -31,29 +31,32 @@ pub(super) async fn validate(
     let (Some(ops), Some(new)) = (ops, &found.new) else {
         return RequestResult::text(ResultCode::Done, "");
     };
-    let (before, mut after) = (ops.effective(old), ops.effective(new));
+    let before = ops.effective(old);
+    let mut after = ops.effective(new);
     // Also checked if this node's file overrides it: that of another node may not.
-    let (files, were) = (&new.postgresql, &old.postgresql);
-    if files.pg_hba != were.pg_hba && files.pg_hba.is_some() {
+    let files = &new.postgresql;
+    let old_files = &old.postgresql;
+    if files.pg_hba != old_files.pg_hba && files.pg_hba.is_some() {
         after.pg_hba.clone_from(&files.pg_hba);
     }
-    if files.pg_ident != were.pg_ident && files.pg_ident.is_some() {
+    if files.pg_ident != old_files.pg_ident && files.pg_ident.is_some() {
         after.pg_ident.clone_from(&files.pg_ident);
     }
     let refused = ops
         .filter
-        .refuses(&found.parameters.fresh, (&before, &after), Scope::Cluster)
+        .refuses(&found.parameters.fresh, &before, &after, Scope::Cluster)
         .await;
-    match refused.is_empty() {
-        true => RequestResult::text(ResultCode::Done, ""),
-        false => RequestResult::text(ResultCode::Unsuitable, refused.join("; ")),
+    if refused.is_empty() {
+        RequestResult::text(ResultCode::Done, "")
+    } else {
+        RequestResult::text(ResultCode::Unsuitable, refused.join("; "))
     }
 }
 
 /// Reads the node file again. A file that is invalid, or with which PostgreSQL would not start, changes nothing; the status
 /// code is Patroni's in any case.
 pub(super) async fn reload(
-    seen: Observation,
+    observed: Observation,
     ops: Option<PostgresOps>,
     renewal: Arc<Renewal>,
 ) -> RequestResult {
@@ -64,7 +67,7 @@ pub(super) async fn reload(
         Ok(Err(problems)) => Err(problems.iter().map(ToString::to_string).collect()),
         Ok(Ok(loaded)) => match ops {
             Some(ops) => ops
-                .refuses_file(&loaded.config, &seen.settings)
+                .refuses_file(&loaded.config, &observed.settings)
                 .await
                 .map(|()| loaded),
             None => Ok(loaded),
@@ -136,7 +139,7 @@ struct ChangeEffect {
 }
 
 /// Computes the effect of a change, or what is wrong with it. Errors that the leader reports anyway are left to it.
-fn suitable(
+fn change_effect(
     config: &Config,
     current: &str,
     old: &Settings,
@@ -156,7 +159,8 @@ fn suitable(
         let keys = commands.join(", ");
         return Err(refusal!(
             Unsuitable,
-            "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: use the node files"
+            "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: use \
+             the node files"
         ));
     }
     let Ok(new) = config::settings(&text) else {

@@ -32,30 +32,32 @@ impl Scripts<'_> {
         &self,
         line: &str,
         [action, role]: [String; 2],
-        bound: Duration,
+        timeout: Duration,
     ) -> Result<(), Failure> {
         let args = [action, role, self.settings.config.scope.clone()];
         self.postgres
-            .run_command(line, &args, &[], bound)
+            .run_command(line, &args, &[], timeout)
             .await
             .map_err(Failure::transient)
     }
 
     /// Runs the operator's `pre_promote`, which may refuse the promotion of this node.
     pub(super) async fn pre_promote(&self, settings: &Settings) -> Result<(), Failure> {
-        let (own, shared) = (&self.settings.section.own, &self.settings.shared);
+        let own = &self.settings.section.own;
+        let shared = &self.settings.shared;
         let Some(line) = own.pre_promote.as_ref().or(shared.pre_promote.as_ref()) else {
             return Ok(());
         };
         let effective = self.settings.effective(settings, self.postgres.version().major);
         let timeout = Duration::from_secs(effective.pg_ctl_timeout_s);
-        let ran = self.postgres.run_command(line, &[], &[], timeout).await;
-        ran.map_err(|why| transient!("pre_promote: {why}"))
+        let result = self.postgres.run_command(line, &[], &[], timeout).await;
+        result.map_err(|why| transient!("pre_promote: {why}"))
     }
 
     /// Runs the operator's `before_stop` before a clean stop; the stop follows in any case.
     pub(super) async fn before_stop(&self) {
-        let (own, shared) = (&self.settings.section.own, &self.settings.shared);
+        let own = &self.settings.section.own;
+        let shared = &self.settings.shared;
         if let Some(line) = own.before_stop.as_ref().or(shared.before_stop.as_ref())
             && let Err(why) = self.postgres.run_command(line, &[], &[], BEFORE_STOP).await
         {
@@ -70,10 +72,10 @@ impl Scripts<'_> {
         };
         let (dsn, pgpass) = self.postgres.script_login().map_err(Failure::transient)?;
         let env = [("PGPASSFILE", pgpass)];
-        let ran = self
+        let result = self
             .postgres
             .run_command(line, &[dsn], &env, POST_BOOTSTRAP)
             .await;
-        ran.map_err(|why| transient!("bootstrap.post_bootstrap: {why}"))
+        result.map_err(|why| transient!("bootstrap.post_bootstrap: {why}"))
     }
 }

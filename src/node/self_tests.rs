@@ -1,4 +1,4 @@
-//! Makes the attempts of the self-tests. `core/node/self_tests.rs` schedules them and judges their results.
+//! Makes the attempts of the self-tests. `core/node/self_tests.rs` schedules them and evaluates their results.
 
 use super::disk;
 use crate::vip::{self, Vip};
@@ -67,7 +67,8 @@ fn device(dir: &Path) -> Option<u64> {
 
 /// The number of sectors that a block device has written; `None` for a file system without one, such as NFS, Btrfs or ZFS.
 fn written_sectors(device: u64) -> Option<u64> {
-    let (major, minor) = (libc::major(device), libc::minor(device));
+    let major = libc::major(device);
+    let minor = libc::minor(device);
     let counters = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
     counters.split_whitespace().nth(6)?.parse().ok()
 }
@@ -135,10 +136,10 @@ fn carrier(vip: &Vip) -> CheckResult {
         }
     };
     let mut all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    match all.any(|entry| entry.interface_name == name && !entry.flags.contains(InterfaceFlags::IFF_RUNNING))
-    {
-        true => CheckResult::Error(format!("interface {name} of the virtual IP has no carrier")),
-        false => CheckResult::Passed,
+    if all.any(|entry| entry.interface_name == name && !entry.flags.contains(InterfaceFlags::IFF_RUNNING)) {
+        CheckResult::Error(format!("interface {name} of the virtual IP has no carrier"))
+    } else {
+        CheckResult::Passed
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  settings -> effective -> checked by the server's own program -> tried in a start without data -> written
-//!                                    \-> refused: the last working value stays; `list`, `explain` and the log say so
+//!                                    \-> refused: the last working value stays; `list`, `explain` and the log report it
 //! ```
 //!
 //! The first two checks run only after a change, and allocate none of the server's memory. Problems that only a real
@@ -59,7 +59,7 @@ struct LastStart {
     /// Values with which it did not start, and why.
     #[serde(default)]
     failed: BTreeMap<String, (String, String)>,
-    /// Settings of `ALTER SYSTEM` that were reset for that reason: one sentence each, until they are set again or a restart
+    /// Settings of `ALTER SYSTEM` that were reset for that reason: one message each, until they are set again or a restart
     /// is requested.
     #[serde(default)]
     taken: BTreeMap<String, String>,
@@ -90,9 +90,9 @@ pub(super) struct SettingsFilter {
     guard: Guard,
     /// The directory of the ledger.
     dir: PathBuf,
-    vetted: Arc<Mutex<CheckedSettings>>,
-    /// The settings that PostgreSQL refuses and runs without, one sentence each.
-    pub(super) complaints: watch::Sender<Vec<String>>,
+    checked: Arc<Mutex<CheckedSettings>>,
+    /// The settings that PostgreSQL refuses and runs without, one message each.
+    pub(super) rejections: watch::Sender<Vec<String>>,
     /// The members that `pg_hba.conf` must admit.
     pub(super) members: watch::Sender<Vec<MemberHosts>>,
 }
@@ -104,8 +104,8 @@ impl SettingsFilter {
             postgres,
             guard,
             dir,
-            vetted: Arc::default(),
-            complaints: watch::Sender::default(),
+            checked: Arc::default(),
+            rejections: watch::Sender::default(),
             members: watch::Sender::default(),
         }
     }
@@ -125,18 +125,18 @@ impl SettingsFilter {
     }
 
     /// Leaves out the settings that this PostgreSQL refuses, so that none can prevent its start.
-    pub(super) async fn sound(&self, mut effective: Effective) -> Effective {
-        let mut vetted = self.vetted.lock().await;
-        let has_failed = !self.runs() && vetted.begun.take().is_some();
+    pub(super) async fn accepted(&self, mut effective: Effective) -> Effective {
+        let mut checked = self.checked.lock().await;
+        let has_failed = !self.runs() && checked.begun.take().is_some();
         let given = self.trial(&effective);
-        let is_due = !vetted.waits.is_empty() && !self.runs();
-        if has_failed || is_due || vetted.given.as_ref() != Some(&given) {
-            self.look(&mut vetted, given.clone(), has_failed, effective.use_pg_rewind)
+        let is_due = !checked.waits.is_empty() && !self.runs();
+        if has_failed || is_due || checked.given.as_ref() != Some(&given) {
+            self.check(&mut checked, given.clone(), has_failed, effective.use_pg_rewind)
                 .await;
         }
-        effective.leave_out(&vetted.refused);
-        effective.pg_hba = given.hba.filter(|_| !vetted.keeps_hba);
-        if vetted.keeps_ident {
+        effective.leave_out(&checked.refused);
+        effective.pg_hba = given.hba.filter(|_| !checked.keeps_hba);
+        if checked.keeps_ident {
             effective.pg_ident = None;
         }
         effective
@@ -182,83 +182,94 @@ impl SettingsFilter {
         self.postgres.conf().lockout(change).await
     }
 
-    async fn look(&self, vetted: &mut CheckedSettings, given: Trial, has_failed: bool, use_pg_rewind: bool) {
+    async fn check(
+        &self,
+        checked: &mut CheckedSettings,
+        given: Trial,
+        has_failed: bool,
+        use_pg_rewind: bool,
+    ) {
         let dir = &self.dir;
-        let last = vetted.last.get_or_insert_with(|| LastStart::read(dir));
+        let last = checked.last.get_or_insert_with(|| LastStart::read(dir));
         let altered = self.postgres.conf().altered();
         last.taken.retain(|name, _| !altered.contains_key(name));
-        let mut told: Vec<String> = last.taken.values().cloned().collect();
+        let mut messages: Vec<String> = last.taken.values().cloned().collect();
         let mut taken = BTreeMap::new();
         let mut refused = BTreeMap::new();
         if !has_failed && last.is(&given) {
             // Settings with which the server has run need no check.
-            self.complaints.send_replace(told);
-            *vetted = CheckedSettings {
+            self.rejections.send_replace(messages);
+            *checked = CheckedSettings {
                 given: Some(given),
-                begun: vetted.begun.take(),
-                start_error: vetted.start_error.take(),
-                last: vetted.last.take(),
+                begun: checked.begun.take(),
+                start_error: checked.start_error.take(),
+                last: checked.last.take(),
                 ..CheckedSettings::default()
             };
             return;
         }
         let mut trial = given.clone();
         trial.whole = has_failed;
-        let (runs, mut waits) = (self.runs(), BTreeSet::new());
-        let mut refuse = |one: &Refused, trial: &mut Trial, last: &LastStart| {
-            let value = given.parameters.get(&one.name);
-            let shown = |value: &String| config::shown_parameter(&one.name, value).to_owned();
+        let runs = self.runs();
+        let mut waits = BTreeSet::new();
+        let mut refuse = |rejected: &Refused, trial: &mut Trial, last: &LastStart| {
+            let value = given.parameters.get(&rejected.name);
+            let shown = |value: &String| config::shown_parameter(&rejected.name, value).to_owned();
             let why = match value.filter(|value| shown(value) != **value) {
-                Some(value) => config::without_words_of(value, &one.why),
-                None => one.why.clone(),
+                Some(value) => config::without_words_of(value, &rejected.why),
+                None => rejected.why.clone(),
             };
-            if let Some(value) = altered.get(&one.name).filter(|_| runs).map(shown) {
-                trial.parameters.remove(&one.name);
-                told.push(format!(
+            if let Some(value) = altered.get(&rejected.name).filter(|_| runs).map(shown) {
+                trial.parameters.remove(&rejected.name);
+                messages.push(format!(
                     "{} = '{value}', set by ALTER SYSTEM, would prevent PostgreSQL from starting: {why}",
-                    one.name
+                    rejected.name
                 ));
-                waits.insert(one.name.clone());
+                waits.insert(rejected.name.clone());
                 return;
             }
             let before = last
                 .parameters
-                .get(&one.name)
+                .get(&rejected.name)
                 .filter(|before| Some(*before) != value);
             let now = match before {
                 Some(before) => {
-                    trial.parameters.insert(one.name.clone(), before.clone());
+                    trial.parameters.insert(rejected.name.clone(), before.clone());
                     format!("keeping the last working value {}", shown(before))
                 }
                 None => {
-                    trial.parameters.remove(&one.name);
+                    trial.parameters.remove(&rejected.name);
                     "ignoring the setting".to_owned()
                 }
             };
-            let line = match altered.get(&one.name).map(shown) {
-                None => format!("postgresql.parameters.{}: {now}: {why}", one.name),
+            let line = match altered.get(&rejected.name).map(shown) {
+                None => format!("postgresql.parameters.{}: {now}: {why}", rejected.name),
                 Some(value) => format!(
                     "{} = '{value}', set by ALTER SYSTEM, was reverted; {now}: {why}",
-                    one.name
+                    rejected.name
                 ),
             };
-            if altered.contains_key(&one.name) {
-                taken.insert(one.name.clone(), line.clone());
+            if altered.contains_key(&rejected.name) {
+                taken.insert(rejected.name.clone(), line.clone());
             }
-            told.push(line);
-            refused.insert(one.name.clone(), before.cloned());
+            messages.push(line);
+            refused.insert(rejected.name.clone(), before.cloned());
         };
         match self.postgres.start_check().vet(&given.parameters).await {
-            Ok(found) => found.iter().for_each(|one| refuse(one, &mut trial, last)),
+            Ok(found) => found
+                .iter()
+                .for_each(|rejected| refuse(rejected, &mut trial, last)),
             Err(why) => tracing::warn!("could not validate the parameters: {why}"),
         }
         for (name, (value, why)) in &last.failed {
-            let (name, why) = (name.clone(), why.clone());
+            let name = name.clone();
+            let why = why.clone();
             if !has_failed && trial.parameters.get(&name) == Some(value) {
                 refuse(&Refused { name, why }, &mut trial, last);
             }
         }
-        let (mut keeps_hba, mut keeps_ident) = (false, false);
+        let mut keeps_hba = false;
+        let mut keeps_ident = false;
         match self
             .postgres
             .start_check()
@@ -266,32 +277,33 @@ impl SettingsFilter {
             .await
         {
             Ok(found) => {
-                for one in &found.parameters {
-                    refuse(one, &mut trial, last);
+                for rejected in &found.parameters {
+                    refuse(rejected, &mut trial, last);
                 }
                 if has_failed {
-                    let failed = found.parameters.into_iter().filter_map(|one| {
-                        let value = given.parameters.get(&one.name)?.clone();
-                        Some((one.name, (value, one.why)))
+                    let failed = found.parameters.into_iter().filter_map(|rejected| {
+                        let value = given.parameters.get(&rejected.name)?.clone();
+                        Some((rejected.name, (value, rejected.why)))
                     });
                     last.failed.extend(failed);
                 }
-                (keeps_hba, keeps_ident) = (found.hba.is_some(), found.ident.is_some());
+                keeps_hba = found.hba.is_some();
+                keeps_ident = found.ident.is_some();
                 let theirs = given.hba.is_none() && keeps_hba;
-                let good = self.postgres.conf().good_hba().filter(|_| theirs);
+                let fallback = self.postgres.conf().last_valid_hba().filter(|_| theirs);
                 for (key, why) in [("pg_hba", found.hba), ("pg_ident", found.ident)] {
-                    let stays = match &good {
-                        Some(good) if key == "pg_hba" => format!("using {} instead", good.display()),
+                    let stays = match &fallback {
+                        Some(fallback) if key == "pg_hba" => format!("using {} instead", fallback.display()),
                         _ => "keeping the previous file".to_owned(),
                     };
-                    told.extend(why.map(|why| format!("postgresql.{key}: {stays}: {why}")));
+                    messages.extend(why.map(|why| format!("postgresql.{key}: {stays}: {why}")));
                 }
-                if let Some(good) = good {
-                    refused.insert("hba_file".to_owned(), Some(good.display().to_string()));
+                if let Some(fallback) = fallback {
+                    refused.insert("hba_file".to_owned(), Some(fallback.display().to_string()));
                 }
             }
-            Err(why) if has_failed => told.push(
-                vetted
+            Err(why) if has_failed => messages.push(
+                checked
                     .start_error
                     .insert(format!("PostgreSQL cannot start: {why}"))
                     .clone(),
@@ -311,26 +323,26 @@ impl SettingsFilter {
                 .inspect_err(|why| tracing::warn!("could not check pg_hba.conf: {why}"))
         {
             keeps_hba = true;
-            told.push(format!("postgresql.pg_hba: keeping the previous file: {why}"));
+            messages.push(format!("postgresql.pg_hba: keeping the previous file: {why}"));
         }
         if has_failed || !taken.is_empty() {
             last.taken.extend(taken);
             last.write(dir);
         }
-        let known = self.complaints.latest();
-        for line in told.iter().filter(|line| !known.contains(line)) {
+        let known = self.rejections.latest();
+        for line in messages.iter().filter(|line| !known.contains(line)) {
             tracing::error!("{line}");
         }
-        self.complaints.send_replace(told);
-        *vetted = CheckedSettings {
+        self.rejections.send_replace(messages);
+        *checked = CheckedSettings {
             given: Some(given),
             refused,
             keeps_hba,
             keeps_ident,
             waits,
-            begun: vetted.begun.take(),
-            start_error: vetted.start_error.take(),
-            last: vetted.last.take(),
+            begun: checked.begun.take(),
+            start_error: checked.start_error.take(),
+            last: checked.last.take(),
             included: None,
         };
     }
@@ -342,10 +354,11 @@ impl SettingsFilter {
         effective: &Effective,
         own: &BTreeMap<String, String>,
     ) -> Result<(), Failure> {
-        let mut vetted = self.vetted.lock().await;
-        let (postgres, given) = (self.postgres.clone(), effective.parameters.clone());
+        let mut checked = self.checked.lock().await;
+        let postgres = self.postgres.clone();
+        let given = effective.parameters.clone();
         let own = own.clone();
-        let known = vetted.included.take();
+        let known = checked.included.take();
         let work = move || {
             let suppressed = postgres::RUN_DIRS
                 .into_iter()
@@ -358,32 +371,32 @@ impl SettingsFilter {
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)
         };
         let made = tokio::task::spawn_blocking(work).await;
-        vetted.included = Some(made.map_err(Failure::transient)??);
+        checked.included = Some(made.map_err(Failure::transient)??);
         Ok(())
     }
 
     /// Records the settings with which a start begins.
-    pub(super) async fn begins(&self, effective: &Effective) {
+    pub(super) async fn record_start(&self, effective: &Effective) {
         let trial = self.trial(effective);
-        self.vetted.lock().await.begun = Some(trial);
+        self.checked.lock().await.begun = Some(trial);
     }
 
     /// Records that the server runs, so that these are the settings to fall back to. Blocking.
-    pub(super) fn came_up(&self) {
-        let mut vetted = self.vetted.blocking_lock();
-        let Some(begun) = vetted.begun.take() else {
+    pub(super) fn record_running(&self) {
+        let mut checked = self.checked.blocking_lock();
+        let Some(begun) = checked.begun.take() else {
             return;
         };
-        self.complaints
-            .send_modify(|all| all.retain(|line| Some(line) != vetted.start_error.as_ref()));
+        self.rejections
+            .send_modify(|all| all.retain(|line| Some(line) != checked.start_error.as_ref()));
         if begun.hba.is_none()
             && !begun.parameters.contains_key("hba_file")
-            && let Err(why) = self.postgres.conf().keep_good_hba()
+            && let Err(why) = self.postgres.conf().save_valid_hba()
         {
             tracing::warn!("{why}");
         }
         let dir = &self.dir;
-        let mut last = vetted.last.take().unwrap_or_else(|| LastStart::read(dir));
+        let mut last = checked.last.take().unwrap_or_else(|| LastStart::read(dir));
         if !last.is(&begun) {
             let failed = last.failed.into_iter();
             last = LastStart {
@@ -397,15 +410,15 @@ impl SettingsFilter {
             };
             last.write(dir);
         }
-        vetted.last = Some(last);
+        checked.last = Some(last);
     }
 
     /// Forgets all results, so that everything is checked again, including what failed before.
     pub(super) async fn forget_refused(&self) {
-        let mut vetted = self.vetted.lock().await;
+        let mut checked = self.checked.lock().await;
         let dir = &self.dir;
-        vetted.given = None;
-        let last = vetted.last.get_or_insert_with(|| LastStart::read(dir));
+        checked.given = None;
+        let last = checked.last.get_or_insert_with(|| LastStart::read(dir));
         last.failed.clear();
         last.taken.clear();
     }
@@ -415,39 +428,44 @@ impl SettingsFilter {
         if self.runs() {
             return None;
         }
-        self.vetted.lock().await.begun.as_ref()?;
-        self.sound(effective).await;
-        let told = self.complaints.latest().join("; ");
-        (!told.is_empty()).then_some(told)
+        self.checked.lock().await.begun.as_ref()?;
+        self.accepted(effective).await;
+        let messages = self.rejections.latest().join("; ");
+        (!messages.is_empty()).then_some(messages)
     }
 
-    /// Why this PostgreSQL would refuse, or not start with, what differs between `before` and `after`; one sentence each. A
+    /// Why this PostgreSQL would refuse, or not start with, what differs between `before` and `after`; one message each. A
     /// check of parameters that fails is no reason: every node leaves out what its PostgreSQL refuses.
     pub(super) async fn refuses(
         &self,
         fresh: &BTreeMap<String, String>,
-        (before, after): (&Effective, &Effective),
+        before: &Effective,
+        after: &Effective,
         scope: Scope,
     ) -> Vec<String> {
-        let sentence = |one: &Refused| format!("postgresql.parameters.{}: {}", one.name, one.why);
-        let unsure = |why: PostgresError| tracing::warn!("could not validate a configuration change: {why}");
+        let describe =
+            |rejected: &Refused| format!("postgresql.parameters.{}: {}", rejected.name, rejected.why);
+        let log_failure =
+            |why: PostgresError| tracing::warn!("could not validate a configuration change: {why}");
         if !fresh.is_empty() {
             match self.postgres.start_check().vet(fresh).await {
                 Ok(refused) if refused.is_empty() => {}
-                Ok(refused) => return refused.iter().map(sentence).collect(),
-                Err(why) => unsure(why),
+                Ok(refused) => return refused.iter().map(describe).collect(),
+                Err(why) => log_failure(why),
             }
         }
-        let (mut before, mut after) = (before.clone(), after.clone());
+        let mut before = before.clone();
+        let mut after = after.clone();
         // Settings that are refused already must not prevent the check of the others.
         let (mut refused, waits) = {
-            let vetted = self.vetted.lock().await;
-            (vetted.refused.clone(), vetted.waits.clone())
+            let checked = self.checked.lock().await;
+            (checked.refused.clone(), checked.waits.clone())
         };
         refused.retain(|name, _| before.parameters.get(name) == after.parameters.get(name));
         before.leave_out(&refused);
         after.leave_out(&refused);
-        let (mut old, mut new) = (self.trial(&before), self.trial(&after));
+        let mut old = self.trial(&before);
+        let mut new = self.trial(&after);
         for trial in [&mut old, &mut new] {
             trial.parameters.retain(|name, _| !waits.contains(name));
         }
@@ -463,7 +481,8 @@ impl SettingsFilter {
             Ok(found) => {
                 let hba = match found.hba {
                     None if new.hba != old.hba || new.parameters.get("ssl") != old.parameters.get("ssl") => self.lockout(&new, after.use_pg_rewind, scope).await.unwrap_or_else(|why| {
-                        Some(format!("could not check that these rules admit the daemon and replication: {why}. Hint: try again"))
+                        Some(format!("could not check that these rules admit the daemon and replication: {why}. \
+                             Hint: try again"))
                     }),
                     invalid => invalid,
                 };
@@ -471,10 +490,10 @@ impl SettingsFilter {
                 let files = files
                     .into_iter()
                     .filter_map(|(key, why)| Some(format!("postgresql.{key}: {}", why?)));
-                found.parameters.iter().map(sentence).chain(files).collect()
+                found.parameters.iter().map(describe).chain(files).collect()
             }
             Err(why) => {
-                unsure(why);
+                log_failure(why);
                 Vec::new()
             }
         }

@@ -20,14 +20,14 @@ pub(super) struct StartErrorCapture(Arc<Mutex<CapturedError>>);
 #[derive(Default)]
 struct CapturedError {
     /// Whether the last start was captured. The next one is not, in case the capture itself made it fail.
-    is_asked: bool,
+    is_captured: bool,
     why: Option<String>,
     /// The last lines of the running server.
     lines: Vec<String>,
 }
 
 impl StartErrorCapture {
-    /// Why PostgreSQL did not start, as far as it has said so.
+    /// Why PostgreSQL did not start, if it has logged a reason.
     pub(super) fn why(&self) -> Option<String> {
         self.with(|kept| kept.why.clone())
     }
@@ -43,14 +43,14 @@ impl StartErrorCapture {
             let state = guard.watch().latest();
             (state.last_exit == Some(REFUSED), state.exits)
         };
-        let asks = self.with(|kept| {
-            kept.is_asked = has_failed && !kept.is_asked;
+        let captures = self.with(|kept| {
+            kept.is_captured = has_failed && !kept.is_captured;
             if !has_failed {
                 kept.why = None;
             }
-            kept.is_asked
+            kept.is_captured
         });
-        if !asks && !always {
+        if !captures && !always {
             return spec;
         }
         let (spec, log) = StartLog::redirect(spec);
@@ -61,7 +61,7 @@ impl StartErrorCapture {
     }
 
     /// Continues the capture of a running server that an earlier daemon began.
-    pub(super) fn go_on(&self, server: Postmaster, guard: &Guard) {
+    pub(super) fn resume(&self, server: Postmaster, guard: &Guard) {
         let watch = guard.watch();
         let postmaster = watch.latest().postmaster;
         if let Some(log) = postmaster.and_then(StartLog::found) {
@@ -81,24 +81,25 @@ impl StartErrorCapture {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        let words = self.clone();
+        let capture = self.clone();
         runtime.spawn(async move {
             loop {
                 let over = tokio::time::timeout(PASS_ON, guard.when(&is_over)).await.is_ok();
-                let (found, server) = (log, server.clone());
-                let look = move || {
+                let found = log;
+                let server = server.clone();
+                let read_log = move || {
                     let mut log = found;
                     log.pass_on();
                     let why = over.then(|| server.why_not_started(&log)).flatten();
                     (log, why)
                 };
-                let Ok((read, why)) = tokio::task::spawn_blocking(look).await else {
+                let Ok((read, why)) = tokio::task::spawn_blocking(read_log).await else {
                     return;
                 };
                 log = read;
-                words.with(|kept| kept.lines = log.last_lines());
+                capture.with(|kept| kept.lines = log.last_lines());
                 if over {
-                    words.with(|kept| kept.why = why.or(kept.why.take()));
+                    capture.with(|kept| kept.why = why.or(kept.why.take()));
                     return;
                 }
             }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Time without a failure before the address is requested, ms. A response takes at most half of this, so that one to a
 /// report from before a failure is not taken for one from after it.
-const CALM_MS: u64 = 1_000;
+const STABLE_MS: u64 = 1_000;
 
 /// The lease, shared by the node loop, which requests the address, and the reporter, which receives the grants.
 #[derive(Debug, Default)]
@@ -29,12 +29,12 @@ impl VipLease {
     }
 
     /// Records whether the proxy runs and whether the address is here; returns the status to report.
-    pub fn look(&self, lives: bool, hold: Hold, now: Moment) -> VipStatus {
+    pub fn update(&self, proxy_runs: bool, hold: Hold, now: Moment) -> VipStatus {
         let mut inner = self.lock();
-        if !lives || hold == Hold::Trouble {
+        if !proxy_runs || hold == Hold::Trouble {
             inner.failed_at = Some(now);
         }
-        inner.wants = inner.failed_at.is_none_or(|at| now.since(at) >= CALM_MS);
+        inner.wants = inner.failed_at.is_none_or(|at| now.since(at) >= STABLE_MS);
         if !inner.wants {
             inner.until = Moment(0);
         }
@@ -68,40 +68,40 @@ mod tests {
     #[test]
     fn the_lease_ends_with_the_proxy_and_is_reported_once_the_virtual_ip_is_removed() {
         let vip_lease = VipLease::default();
-        let look = |lives, hold, now| vip_lease.look(lives, hold, Moment(now));
-        assert_eq!(look(true, Hold::Unknown, 5), VipStatus::Eligible);
-        assert_eq!(look(true, Hold::Elsewhere, 10), VipStatus::Eligible);
+        let update = |proxy_runs, hold, now| vip_lease.update(proxy_runs, hold, Moment(now));
+        assert_eq!(update(true, Hold::Unknown, 5), VipStatus::Eligible);
+        assert_eq!(update(true, Hold::Elsewhere, 10), VipStatus::Eligible);
         vip_lease.accept(2_000, Moment(10));
         assert_eq!(
-            (look(true, Hold::Elsewhere, 20), vip_lease.until()),
+            (update(true, Hold::Elsewhere, 20), vip_lease.until()),
             (VipStatus::Holding, Moment(2_010))
         );
         assert_eq!(
-            (look(false, Hold::Here, 30), vip_lease.until()),
+            (update(false, Hold::Here, 30), vip_lease.until()),
             (VipStatus::Holding, Moment(0))
         );
-        assert_eq!(look(false, Hold::Elsewhere, 40), VipStatus::No);
+        assert_eq!(update(false, Hold::Elsewhere, 40), VipStatus::No);
         vip_lease.accept(2_000, Moment(20));
         assert_eq!(
-            look(true, Hold::Elsewhere, 50),
+            update(true, Hold::Elsewhere, 50),
             VipStatus::No,
             "it may be gone again soon"
         );
         vip_lease.accept(2_000, Moment(45));
         assert_eq!(
-            (look(true, Hold::Elsewhere, 1_040), vip_lease.until()),
+            (update(true, Hold::Elsewhere, 1_040), vip_lease.until()),
             (VipStatus::Eligible, Moment(0))
         );
-        assert_eq!(look(true, Hold::Trouble, 1_050), VipStatus::No);
+        assert_eq!(update(true, Hold::Trouble, 1_050), VipStatus::No);
     }
 
     #[test]
     fn the_lease_expires_without_renewal() {
         let vip_lease = VipLease::default();
-        vip_lease.look(true, Hold::Elsewhere, Moment(0));
+        vip_lease.update(true, Hold::Elsewhere, Moment(0));
         vip_lease.accept(2_000, Moment(5));
         assert_eq!(
-            vip_lease.look(true, Hold::Elsewhere, Moment(2_005)),
+            vip_lease.update(true, Hold::Elsewhere, Moment(2_005)),
             VipStatus::Eligible
         );
     }

@@ -20,8 +20,8 @@ const MOUNTS: &str = "/proc/self/mountinfo";
 pub(super) enum VolumeError {
     /// A volume that held data is missing.
     #[error(
-        "volume {mount_point}, which held data of this node, is not mounted. Hint: mount it; if it is permanently lost, remove \
-         {record}"
+        "volume {mount_point}, which held data of this node, is not mounted. Hint: mount it; if it is \
+         permanently lost, remove {record}"
     )]
     NotMounted { mount_point: PathBuf, record: PathBuf },
     /// The record or the list of mounts cannot be read or written.
@@ -32,7 +32,7 @@ pub(super) enum VolumeError {
 /// The content of the file.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// `postgresql.data_dir`; the record says nothing about another directory.
+    /// `postgresql.data_dir`; the record does not apply to another directory.
     data_dir: PathBuf,
     /// The mount points of that directory, its `pg_wal` and its tablespaces.
     mount_points: BTreeSet<PathBuf>,

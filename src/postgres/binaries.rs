@@ -1,4 +1,4 @@
-//! Finds PostgreSQL's programs, their version, and the user they must run as.
+//! Finds PostgreSQL's binaries, their version, and the user they must run as.
 
 use super::error::PostgresError;
 use super::files::{self, Owner};
@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The programs that Matriarch runs; a directory that lacks one of them is not used.
+/// The binaries that Matriarch runs; a directory that lacks one of them is not used.
 pub const PROGRAMS: [&str; 6] = [
     "postgres",
     "initdb",
@@ -68,7 +68,7 @@ impl Version {
     }
 }
 
-/// File names of programs that are not called as PostgreSQL calls them.
+/// File names of binaries that are not called as PostgreSQL calls them.
 type Names = BTreeMap<String, String>;
 
 /// The path of a program.
@@ -76,22 +76,23 @@ pub(super) fn program_path(dir: &Path, names: &Names, program: &str) -> PathBuf 
     dir.join(names.get(program).map_or(program, String::as_str))
 }
 
-/// The directory that holds all the programs, and their version.
-pub(super) fn programs(setting: Option<&Path>, names: &Names) -> Result<(PathBuf, Version), PostgresError> {
+/// The directory that holds all the binaries, and their version.
+pub(super) fn locate(setting: Option<&Path>, names: &Names) -> Result<(PathBuf, Version), PostgresError> {
     let dir = match setting {
         Some(dir) => match missing(dir, names) {
             None => dir.to_owned(),
             Some(program) => {
                 return Err(PostgresError::Misconfigured(format!(
-                    "postgresql.bin_dir: could not find {}. Hint: specify the directory that contains all PostgreSQL binaries, and \
-                     list renamed binaries in postgresql.bin_name",
+                    "postgresql.bin_dir: could not find {}. Hint: specify the directory that contains \
+                     all PostgreSQL binaries, and list renamed binaries in postgresql.bin_name",
                     program_path(dir, names, program).display()
                 )));
             }
         },
         None => search(names).ok_or_else(|| {
             PostgresError::Misconfigured(format!(
-                "no directory in PATH, /usr/lib/postgresql/*/bin or /usr/pgsql-*/bin contains all of {}. Hint: set postgresql.bin_dir",
+                "no directory in PATH, /usr/lib/postgresql/*/bin or /usr/pgsql-*/bin contains all of \
+                 {}. Hint: set postgresql.bin_dir",
                 PROGRAMS.join(", ")
             ))
         })?,
@@ -109,8 +110,8 @@ pub(super) fn programs(setting: Option<&Path>, names: &Names) -> Result<(PathBuf
     Ok((dir, version))
 }
 
-/// The directory with the programs of a major version: installed as distributions do, or as `beside` is, with another number.
-pub(super) fn programs_of(major: u32, beside: &Path, names: &Names) -> Option<PathBuf> {
+/// The directory with the binaries of a major version: installed as distributions do, or as `beside` is, with another number.
+pub(super) fn bin_dir_of(major: u32, beside: &Path, names: &Names) -> Option<PathBuf> {
     let number = major.to_string();
     let is_number = |part: &str| part.parse::<u32>().is_ok_and(|found| MAJORS.contains(&found));
     let parts = beside.components().map(|part| match part.as_os_str().to_str() {
@@ -134,7 +135,7 @@ pub(super) fn programs_of(major: u32, beside: &Path, names: &Names) -> Option<Pa
     places.into_iter().find(is_it)
 }
 
-/// The programs that fit the data, if the configured ones are of another version: after a major upgrade the node file still names the
+/// The binaries that fit the data, if the configured ones are of another version: after a major upgrade the node file still names the
 /// old ones.
 pub(super) fn fitting(found: (PathBuf, Version), data_dir: &Path, names: &Names) -> (PathBuf, Version) {
     let data = files::read(&data_dir.join("PG_VERSION"))
@@ -144,7 +145,7 @@ pub(super) fn fitting(found: (PathBuf, Version), data_dir: &Path, names: &Names)
     let Some(major) = data.trim().parse().ok().filter(|major| *major != found.1.major) else {
         return found;
     };
-    let other = programs_of(major, &found.0, names);
+    let other = bin_dir_of(major, &found.0, names);
     let other = other.and_then(|dir| Some((version(&program_path(&dir, names, "postgres")).ok()?, dir)));
     other.map_or(found, |(version, dir)| (dir, version))
 }
@@ -192,10 +193,8 @@ fn version(program: &Path) -> Result<Version, PostgresError> {
     static KNOWN: Mutex<BTreeMap<File, (Version, Moment)>> = Mutex::new(BTreeMap::new());
     let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     let meta = fs::metadata(program).map_err(PostgresError::file("run the program", program))?;
-    let (file, now) = (
-        (meta.dev(), meta.ino(), meta.ctime(), meta.ctime_nsec()),
-        clock::now(),
-    );
+    let file = (meta.dev(), meta.ino(), meta.ctime(), meta.ctime_nsec());
+    let now = clock::now();
     known().retain(|_, (_, at)| now.since(*at) < KEPT_MS);
     if let Some((version, _)) = known().get(&file) {
         return Ok(version.clone());
@@ -221,7 +220,7 @@ fn ask_version(program: &Path) -> Result<Version, PostgresError> {
     })
 }
 
-/// The user that PostgreSQL's programs must run as; `None` if it is the daemon's own. A directory without data may have
+/// The user that PostgreSQL's binaries must run as; `None` if it is the daemon's own. A directory without data may have
 /// any owner: it may be the mount point of a volume that is not mounted.
 pub(super) fn owner(data_dir: &Path) -> Result<Option<Owner>, PostgresError> {
     let is_data = |entry: fs::DirEntry| entry.file_name() != "lost+found";
@@ -254,8 +253,8 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
     if let Some(meta) = here {
         if meta.uid() == 0 {
             return Err(PostgresError::Misconfigured(format!(
-                "postgresql.data_dir: {shown} is owned by root, and PostgreSQL cannot run as root. Hint: change its owner to the \
-                 user that PostgreSQL should run as"
+                "postgresql.data_dir: {shown} is owned by root, and PostgreSQL cannot run as root. \
+                 Hint: change its owner to the user that PostgreSQL should run as"
             )));
         }
         return Ok(Some(owner_of(&meta)));
@@ -274,8 +273,8 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
             gid: user.gid.as_raw(),
         })),
         _ => Err(PostgresError::Misconfigured(format!(
-            "postgresql.data_dir: {shown} does not exist, and there is no user postgres. Hint: create the directory, owned by the \
-             user that PostgreSQL should run as"
+            "postgresql.data_dir: {shown} does not exist, and there is no user postgres. Hint: create \
+             the directory, owned by the user that PostgreSQL should run as"
         ))),
     }
 }
@@ -309,9 +308,9 @@ mod tests {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
             fs::set_permissions(&path, mode).unwrap();
         }
-        let (_, version) = programs(Some(dir.path()), &names).unwrap();
+        let (_, version) = locate(Some(dir.path()), &names).unwrap();
         assert_eq!(version.num, 150_018);
-        let refused = programs(Some(dir.path()), &Names::new()).unwrap_err();
+        let refused = locate(Some(dir.path()), &Names::new()).unwrap_err();
         assert!(
             refused
                 .to_string()

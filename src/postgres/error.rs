@@ -19,7 +19,7 @@ pub enum PostgresError {
         /// The cause.
         source: std::io::Error,
     },
-    /// One of PostgreSQL's programs failed.
+    /// One of PostgreSQL's binaries failed.
     #[error("{program} failed: {why}")]
     Program {
         /// The name of the program.

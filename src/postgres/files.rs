@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The kernel's limit for a chain of symbolic links.
-const MOST_LINKS: usize = 40;
+const MAX_LINKS: usize = 40;
 
 /// The user that PostgreSQL runs as, if the daemon runs as root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,7 +282,7 @@ pub(super) fn copy_mode(from: &Path, to: &Path) -> Result<(), PostgresError> {
 pub(super) fn resolve_link(path: &Path) -> PathBuf {
     // With a trailing slash, a link would not be recognised.
     let mut place: PathBuf = path.components().collect();
-    for _ in 0..MOST_LINKS {
+    for _ in 0..MAX_LINKS {
         let Ok(target) = fs::read_link(&place) else { break };
         let target: PathBuf = target.components().collect();
         place = place
@@ -343,7 +343,8 @@ pub(super) fn is_same_path(one: &Path, other: &Path) -> bool {
 /// Whether a directory cannot be renamed: it is a mount point, or its parent is not writable.
 pub(super) fn cannot_be_renamed(path: &Path) -> bool {
     let Some(parent) = path.parent() else { return true };
-    let (own, above) = (mount_of(path), mount_of(parent));
+    let own = mount_of(path);
+    let above = mount_of(parent);
     let held = as_owner();
     let modes = AccessFlags::W_OK | AccessFlags::X_OK;
     let writable = faccessat(AT_FDCWD, parent, modes, AtFlags::AT_EACCESS).is_ok();
@@ -394,7 +395,8 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (own, theirs) = (dir.path().join("own"), dir.path().join("theirs"));
+        let own = dir.path().join("own");
+        let theirs = dir.path().join("theirs");
         for path in [&own, &theirs] {
             fs::create_dir(path).unwrap();
         }

@@ -1,7 +1,7 @@
-//! Operations on the local PostgreSQL: its programs, its files and SQL. Nothing here decides what to do.
+//! Operations on the local PostgreSQL: its binaries, its files and SQL. Nothing here decides what to do.
 //!
 //! ```text
-//!   Setup -> Postgres::new    finds the programs, checks version and owner; changes nothing
+//!   Setup -> Postgres::new    finds the binaries, checks version and owner; changes nothing
 //!     data()         PgData      control file, signal files, the marker of its cluster
 //!     new_data()     NewData     initdb, base backup
 //!     old_data()     OldData     data directories that were moved aside
@@ -17,17 +17,17 @@
 //!     connections    Connections  logins, and spare connections for when the server accepts none
 //! ```
 //!
-//! What the methods of [`Postgres`] return are handles to the same settings and programs: cheap to create, and free to move to
+//! What the methods of [`Postgres`] return are handles to the same settings and binaries: cheap to create, and free to move to
 //! a blocking thread.
 //!
 //! Invariants:
-//! - The guard starts and stops the server; this module only says how ([`StartSpec`]).
+//! - The guard starts and stops the server; this module only specifies how ([`StartSpec`]).
 //! - The directory named `data_dir` is either a complete database cluster or one that PostgreSQL refuses to start: copies
 //!   are made in `<data_dir>.matriarch-new`, rewinds in `<data_dir>.rewinding`, and each is renamed when complete.
 //! - Old data is never removed before its replacement is complete; it is kept in `<data_dir>.moved-<n>`. Where the disk has
 //!   no room for both, the operator or a setting must have allowed its early removal.
 //! - Tablespaces and a WAL directory on another disk are moved, copied and removed with their data directory (external_dirs.rs).
-//! - No password appears on a command line, in an error or in a log: programs read the node's password file.
+//! - No password appears on a command line, in an error or in a log: binaries read the node's password file.
 //! - When the daemon runs as root, every program runs as the owner of the data directory, and every file written there
 //!   belongs to the owner from the moment it is created: a running server reads new files at once and exits on one that it
 //!   may not read.
@@ -109,11 +109,11 @@ pub use wal::end::Wal;
 
 use datadir::external_dirs::ExternalDirs;
 use files::Owner;
-use run::Programs;
+use run::Binaries;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The local PostgreSQL: its settings, its programs, and the way to each of its parts.
+/// The local PostgreSQL: its settings, its binaries, and the way to each of its parts.
 #[derive(Clone)]
 pub struct Postgres {
     inner: Arc<Inner>,
@@ -121,38 +121,38 @@ pub struct Postgres {
 
 struct Inner {
     setup: Setup,
-    programs: Programs,
+    binaries: Binaries,
 }
 
 impl Postgres {
-    /// Finds the programs and checks their version and the owner of the data directory; changes nothing.
+    /// Finds the binaries and checks their version and the owner of the data directory; changes nothing.
     pub fn new(setup: Setup) -> Result<Self, PostgresError> {
-        let programs = Programs::find(&setup)?;
+        let binaries = Binaries::find(&setup)?;
         Ok(Self {
-            inner: Arc::new(Inner { setup, programs }),
+            inner: Arc::new(Inner { setup, binaries }),
         })
     }
 
-    /// Returns a handle to the same programs and data directory with other settings.
+    /// Returns a handle to the same binaries and data directory with other settings.
     pub fn renewed(&self, setup: Setup) -> Self {
-        let programs = self.programs().renewed(&setup);
+        let binaries = self.binaries().renewed(&setup);
         Self {
-            inner: Arc::new(Inner { setup, programs }),
+            inner: Arc::new(Inner { setup, binaries }),
         }
     }
 
-    /// The version of the programs.
+    /// The version of the binaries.
     pub fn version(&self) -> &Version {
-        &self.programs().version
+        &self.binaries().version
     }
 
-    /// The major versions whose programs would be found for data of that version; blocking.
+    /// The major versions whose binaries would be found for data of that version; blocking.
     pub fn installed_majors(&self) -> Vec<u32> {
-        let Programs {
+        let Binaries {
             dir, names, version, ..
-        } = self.programs();
+        } = self.binaries();
         let is_installed =
-            |major: &u32| *major == version.major || binaries::programs_of(*major, dir, names).is_some();
+            |major: &u32| *major == version.major || binaries::bin_dir_of(*major, dir, names).is_some();
         matriarch_core::cluster::MAJORS.filter(is_installed).collect()
     }
 
@@ -161,8 +161,8 @@ impl Postgres {
         &self.inner.setup
     }
 
-    fn programs(&self) -> &Programs {
-        &self.inner.programs
+    fn binaries(&self) -> &Binaries {
+        &self.inner.binaries
     }
 
     /// The data directory.
@@ -176,7 +176,7 @@ impl Postgres {
     }
 
     fn owner(&self) -> Option<Owner> {
-        self.programs().owner
+        self.binaries().owner
     }
 
     /// Runs file operations on a thread that may block.

@@ -1,4 +1,4 @@
-//! Runs PostgreSQL's programs: as the right user, with a deadline, keeping the last lines of their standard error.
+//! Runs PostgreSQL's binaries: as the right user, with a deadline, keeping the last lines of their standard error.
 
 use super::files::Owner;
 use super::{PostgresError, Setup, Version, binaries, sys};
@@ -118,7 +118,7 @@ impl Program {
         self
     }
 
-    /// Gives it the lowest priority for the processor, the disk and memory.
+    /// Gives it the lowest priority for the CPU, the disk and memory.
     pub(super) fn in_background(mut self) -> Self {
         self.is_background = true;
         self
@@ -175,7 +175,7 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// Whether it failed for a reason that says nothing about its input: it was killed, or a system call failed. pg_waldump
+    /// Whether it failed for a reason unrelated to its input: it was killed, or a system call failed. pg_waldump
     /// has the same exit status for that and for the end of the WAL, so its message is the only evidence.
     pub(super) fn was_interrupted(&self) -> bool {
         const SYSTEM_ERRORS: [&str; 7] = [
@@ -191,12 +191,12 @@ impl Outcome {
     }
 }
 
-/// PostgreSQL's programs, and the user that they run as.
+/// PostgreSQL's binaries, and the user that they run as.
 #[derive(Clone)]
-pub(super) struct Programs {
+pub(super) struct Binaries {
     /// Their directory.
     pub(super) dir: PathBuf,
-    /// File names of programs that are not called as PostgreSQL calls them.
+    /// File names of binaries that are not called as PostgreSQL calls them.
     pub(super) names: BTreeMap<String, String>,
     /// Their version.
     pub(super) version: Version,
@@ -204,10 +204,10 @@ pub(super) struct Programs {
     pub(super) owner: Option<Owner>,
 }
 
-impl Programs {
-    /// Finds the programs and checks their version and the owner of the data directory.
+impl Binaries {
+    /// Finds the binaries and checks their version and the owner of the data directory.
     pub(super) fn find(setup: &Setup) -> Result<Self, PostgresError> {
-        let configured = binaries::programs(setup.bin_dir.as_deref(), &setup.bin_names)?;
+        let configured = binaries::locate(setup.bin_dir.as_deref(), &setup.bin_names)?;
         let owner = binaries::owner(&setup.data_dir)?;
         // Before the first file of the data directory is read.
         super::files::set_owner(owner);
@@ -220,7 +220,7 @@ impl Programs {
         })
     }
 
-    /// The same programs under the file names of other settings.
+    /// The same binaries under the file names of other settings.
     pub(super) fn renewed(&self, setup: &Setup) -> Self {
         let names = setup.bin_names.clone();
         let (dir, version) =
@@ -265,7 +265,8 @@ impl Programs {
 
     /// Runs a program that prints little, and returns its output; blocking.
     pub(super) fn output(&self, mut program: Program) -> Result<String, PostgresError> {
-        let (path, mut command) = (self.path(program.name), self.command(&mut program));
+        let path = self.path(program.name);
+        let mut command = self.command(&mut program);
         let mut child = command
             .spawn()
             .map_err(PostgresError::file("run the program", &path))?;
@@ -308,7 +309,8 @@ impl Programs {
         }
         let (mut child, _group) =
             sys::ChildGroup::spawn(&mut command).map_err(PostgresError::file("run the program", &path))?;
-        let (out, err) = (child.stdout.take(), child.stderr.take());
+        let out = child.stdout.take();
+        let err = child.stderr.take();
         let mut last = VecDeque::with_capacity(LAST_LINES);
         let keep = |line: &str| {
             errors(line);
@@ -384,12 +386,12 @@ async fn lines(stream: Option<impl AsyncRead + Unpin>, mut each: impl FnMut(&str
 mod tests {
     use super::*;
 
-    /// Programs whose `postgres` is this shell script.
-    fn script(dir: &Path, text: &str) -> Programs {
+    /// Binaries whose `postgres` is this shell script.
+    fn script(dir: &Path, text: &str) -> Binaries {
         let path = dir.join("postgres");
         std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        Programs {
+        Binaries {
             dir: dir.to_owned(),
             names: BTreeMap::new(),
             version: Version {
@@ -404,13 +406,15 @@ mod tests {
     #[tokio::test]
     async fn a_long_program_is_ended_for_a_stall_but_not_for_its_duration() {
         let dir = tempfile::tempdir().unwrap();
-        let work = "(for i in $(seq 30); do head -c 2000000 /dev/zero >/dev/null; sleep 0.1; done); echo worked; sleep 600";
+        let work = "(for i in $(seq 30); do head -c 2000000 /dev/zero >/dev/null; sleep 0.1; done); echo \
+             worked; sleep 600";
         let program = Program {
             deadline: Duration::from_secs(2),
             ..Program::long("postgres")
         };
-        let (programs, mut output) = (script(dir.path(), work), String::new());
-        let ended = programs
+        let binaries = script(dir.path(), work);
+        let mut output = String::new();
+        let ended = binaries
             .watch(program, |line| output.push_str(line), |_| ())
             .await;
         let why = ended.map(drop).unwrap_err().to_string();
@@ -432,10 +436,10 @@ mod tests {
     #[test]
     fn a_program_that_exceeds_its_timeout_is_killed() {
         let dir = tempfile::tempdir().unwrap();
-        let programs = script(dir.path(), "[ \"$1\" = -C ] && echo off && exit\nexec sleep 600");
+        let binaries = script(dir.path(), "[ \"$1\" = -C ] && echo off && exit\nexec sleep 600");
         let asked = Program::new("postgres", Duration::from_secs(60)).arg("-C");
-        assert_eq!(programs.output(asked).unwrap(), "off\n");
-        let late = programs.output(Program::new("postgres", Duration::from_millis(50)));
+        assert_eq!(binaries.output(asked).unwrap(), "off\n");
+        let late = binaries.output(Program::new("postgres", Duration::from_millis(50)));
         assert!(matches!(late, Err(PostgresError::Late { .. })));
     }
 

@@ -20,13 +20,16 @@ impl Postgres {
         if self.version().is_tested() {
             return Ok(());
         }
-        let (dir, version) = (&self.programs().dir, &self.version().text);
-        let (mut passed, key) = (PASSED.lock().await, (dir.clone(), version.clone()));
+        let dir = &self.binaries().dir;
+        let version = &self.version().text;
+        let mut passed = PASSED.lock().await;
+        let key = (dir.clone(), version.clone());
         if !passed.contains(&key) {
             Box::pin(self.recover_scratch_instance()).await.map_err(|why| {
                 PostgresError::Misconfigured(format!(
-                    "PostgreSQL {version} in {} is newer than the tested versions and did not pass the self-test: {why}. Hint: \
-                     update Matriarch, or use PostgreSQL {NEWEST_TESTED} or earlier",
+                    "PostgreSQL {version} in {} is newer than the tested versions and did not pass the \
+                     self-test: {why}. Hint: update Matriarch, or use PostgreSQL {NEWEST_TESTED} or \
+                     earlier",
                     dir.display()
                 ))
             })?;
@@ -36,18 +39,21 @@ impl Postgres {
     }
 
     async fn recover_scratch_instance(&self) -> Result<(), PostgresError> {
-        let (dir, mut setup) = (files::Temporary::new(), self.setup().clone());
+        let dir = files::Temporary::new();
+        let mut setup = self.setup().clone();
         files::make_private_dir(&dir.0, self.owner())?;
         setup.data_dir = dir.0.join("data");
         setup.config_dir.clone_from(&setup.data_dir);
-        (setup.database, setup.superuser.password) = ("postgres".to_owned(), None);
+        setup.database = "postgres".to_owned();
+        setup.superuser.password = None;
         let scratch = self.renewed(setup);
         let options = ["--no-sync", "--no-locale"].map(str::to_owned);
         scratch.new_data().initdb(&options).await?;
         let settings =
             "restore_command = 'false'\nrecovery_target_timeline = current\nfsync = off\nhuge_pages = off\n";
         files::replace(&scratch.setup().main_conf(), settings, self.owner())?;
-        let (wal, failed) = (scratch.wal(), |why| Err(PostgresError::Misconfigured(why)));
+        let wal = scratch.wal();
+        let failed = |why| Err(PostgresError::Misconfigured(why));
         // The second round reads WAL that begins on another timeline.
         for timeline in [Timeline(5), Timeline(9)] {
             let Some(end) = wal.end(None).await? else {

@@ -1,4 +1,4 @@
-//! The node's settings as far as PostgreSQL's programs and files need them.
+//! The node's settings as far as PostgreSQL's binaries and files need them.
 
 use super::files;
 use crate::Upstream;
@@ -14,9 +14,9 @@ pub struct Setup {
     pub config_dir: PathBuf,
     /// A configuration file that is included instead of `postgresql.base.conf`.
     pub custom_conf: Option<PathBuf>,
-    /// The directory of PostgreSQL's programs; `None` searches for it.
+    /// The directory of PostgreSQL's binaries; `None` searches for it.
     pub bin_dir: Option<PathBuf>,
-    /// File names of programs that are not called as PostgreSQL calls them.
+    /// File names of binaries that are not called as PostgreSQL calls them.
     pub bin_names: BTreeMap<String, String>,
     /// The value of `listen_addresses`.
     pub listen_addresses: String,

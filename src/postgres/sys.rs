@@ -41,7 +41,7 @@ pub(super) fn lower_priority(command: &mut Command) {
 
 /// The process group of a child. The kernel kills all of its processes when this is dropped, or when the daemon dies.
 ///
-/// [`die_with_parent`] does not reach the child's own children. A worker of `pgbackrest restore` that survives goes on writing the files
+/// [`die_with_parent`] does not reach the child's own children. A worker of `pgbackrest restore` that survives continues writing the files
 /// of the backup, over those that the next attempt has recovered.
 ///
 /// This holds both ends of a pipe. Closing either one is an I/O event for the other, which is set to send SIGKILL to the group

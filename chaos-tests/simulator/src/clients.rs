@@ -5,7 +5,7 @@ use super::server;
 use super::world::World;
 
 /// A client without a response by then does not know whether its write was committed.
-const PATIENCE: u64 = 1_000_000;
+const TIMEOUT: u64 = 1_000_000;
 
 /// One client.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,7 +39,7 @@ pub fn next_write(world: &mut World, client: usize) {
     let there = target.filter(|n| world.nodes[*n].up && world.nodes[*n].delays.machine_until <= world.now);
     if there.is_some_and(|n| server::write(world, n, Some((client, serial)))) {
         world.clients[client].waiting = true;
-        world.after(PATIENCE, Event::GiveUp(client, serial));
+        world.after(TIMEOUT, Event::GiveUp(client, serial));
     } else {
         world.soon(20, 60, Event::Client(client));
     }

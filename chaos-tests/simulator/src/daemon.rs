@@ -62,7 +62,7 @@ pub fn step(world: &mut World, n: usize, event: core::Event) {
                 events.push_back(core::Event::ArmFailed(epoch));
                 break;
             }
-            events.extend(carry_out(world, n, action));
+            events.extend(execute(world, n, action));
         }
     }
 }
@@ -147,7 +147,7 @@ fn arm(world: &mut World, n: usize, epoch: Epoch) -> bool {
 }
 
 /// Carries out an action; returns its immediate result.
-fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
+fn execute(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
     let now = world.moment(n);
     let Node {
         daemon: Some(daemon),

@@ -45,7 +45,7 @@ pub enum Event {
     Checked(usize, u64, core::Check),
     /// New `synchronous_standby_names` take effect late.
     Names(usize, String),
-    GuardLooks(usize, u64),
+    GuardTick(usize, u64),
     GuardBorn(usize),
     Started(usize, u64),
     Promoted(usize, u64, u32),
@@ -119,7 +119,7 @@ fn owner(world: &World, event: &Event) -> Owner {
         | Event::Reached(n, ..)
         | Event::Checked(n, ..)
         | Event::Requested(n, ..) => Owner::Daemon(*n),
-        Event::GuardLooks(n, _)
+        Event::GuardTick(n, _)
         | Event::GuardBorn(n)
         | Event::Started(n, _)
         | Event::Promoted(n, ..)
@@ -146,7 +146,7 @@ fn alive(world: &World, n: usize, run: u64) -> bool {
 }
 
 /// Handles an event.
-pub fn happen(world: &mut World, event: Event) {
+pub fn dispatch(world: &mut World, event: Event) {
     match event {
         Event::Deliver(from, to, message) if world.nodes[to].daemon.is_some() => {
             deliver(world, from, to, message);
@@ -185,7 +185,7 @@ pub fn happen(world: &mut World, event: Event) {
         | Event::Reached(..)
         | Event::Checked(..)
         | Event::Requested(..) => {}
-        Event::GuardLooks(n, run) => guard::look(world, n, run),
+        Event::GuardTick(n, run) => guard::tick(world, n, run),
         Event::GuardBorn(n) => guard::born(world, n),
         Event::Started(n, pm) => server::started(world, n, pm),
         Event::Promoted(n, pm, target) => server::promoted(world, n, pm, target),

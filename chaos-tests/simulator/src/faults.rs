@@ -44,7 +44,7 @@ impl FaultTarget {
 pub enum Fault {
     Isolate(FaultTarget, u64),
     Cut(FaultTarget, FaultTarget, bool, u64),
-    Mend(usize, usize, bool),
+    Reconnect(usize, usize, bool),
     NetworkQuality(NetworkQuality, bool),
     CrashNode(FaultTarget, u64),
     CrashDaemon(FaultTarget, u64),
@@ -135,7 +135,7 @@ pub fn inject(world: &mut World, fault: Fault) {
         Fault::Isolate(who, ms) => {
             let n = who.node(world);
             world.net.isolate(n, true);
-            world.soon(ms, ms + 1, Event::Fault(Fault::Mend(n, n, true)));
+            world.soon(ms, ms + 1, Event::Fault(Fault::Reconnect(n, n, true)));
         }
         Fault::Cut(from, to, both, ms) => {
             let from = from.node(world);
@@ -144,9 +144,9 @@ pub fn inject(world: &mut World, fault: Fault) {
             if both {
                 world.net.cut(to, from, true);
             }
-            world.soon(ms, ms + 1, Event::Fault(Fault::Mend(from, to, both)));
+            world.soon(ms, ms + 1, Event::Fault(Fault::Reconnect(from, to, both)));
         }
-        Fault::Mend(from, to, both) => {
+        Fault::Reconnect(from, to, both) => {
             if from == to {
                 world.net.isolate(from, false);
             }

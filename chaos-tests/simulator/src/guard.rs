@@ -56,10 +56,10 @@ fn sleep(world: &mut World, n: usize, run: u64) {
     };
     let at = Moment((until.0 + late).saturating_sub(QUIT_BEFORE_MS));
     let when = world.nodes[n].clock.when(at).max(world.now);
-    world.after(when - world.now, Event::GuardLooks(n, run));
+    world.after(when - world.now, Event::GuardTick(n, run));
 }
 
-pub fn look(world: &mut World, n: usize, run: u64) {
+pub fn tick(world: &mut World, n: usize, run: u64) {
     let late = if world.mutation == Mutation::GuardLate {
         LATE_MS
     } else {

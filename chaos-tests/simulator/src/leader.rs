@@ -87,7 +87,7 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     let Some(daemon) = world.daemon(n) else { return };
     let actions = daemon.lead.step(evaluation, &observation);
     for action in actions {
-        carry_out(world, n, &state, action);
+        execute(world, n, &state, action);
     }
 }
 
@@ -145,7 +145,7 @@ fn evaluate(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<
     Some(evaluation)
 }
 
-fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
+fn execute(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
     let Some(run) = world.daemon(n).map(|daemon| daemon.run) else {
         return;
     };

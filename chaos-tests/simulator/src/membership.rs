@@ -12,7 +12,7 @@ use super::{operator, oracle};
 use matriarch_core::cluster::{Act, State};
 
 /// Interval at which an operator retries.
-const AGAIN_MS: u64 = 200;
+const RETRY_MS: u64 = 200;
 
 pub fn tag(world: &mut World, n: usize, tagged: bool) {
     let is_reported = tagged && world.mutation != Mutation::TagUnheard;
@@ -41,7 +41,7 @@ pub fn readmit(world: &mut World, n: usize) {
     operator::propose(world, |_, _, state| {
         state.is_removed(&member).then_some(Act::Readmit { member })
     });
-    world.soon(AGAIN_MS, AGAIN_MS + 1, Event::Fault(Fault::LetIn(n)));
+    world.soon(RETRY_MS, RETRY_MS + 1, Event::Fault(Fault::LetIn(n)));
 }
 
 /// A readmitted member joins under another Raft id.

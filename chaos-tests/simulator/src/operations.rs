@@ -13,7 +13,7 @@ use matriarch_core::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
 
 /// How long a stop waits for streaming standbys: shorter than in the product, so that runs cover what follows.
-const PATIENCE: u64 = 3_000_000;
+const TIMEOUT: u64 = 3_000_000;
 /// Interval at which an operation polls for its completion.
 pub const POLL: u64 = 8_000;
 
@@ -286,7 +286,7 @@ pub fn stop_cleanly(world: &mut World, n: usize, id: u64) {
         .streams
         .values()
         .filter(|stream| stream.from == n && stream.sender_open);
-    if open.all(|stream| stream.flushed >= all) || now > since + PATIENCE {
+    if open.all(|stream| stream.flushed >= all) || now > since + TIMEOUT {
         world.soon(1, 10, Event::Kill(n, pm));
     }
     again(world, n, id, POLL, 1);

@@ -21,7 +21,7 @@ const LATE_MS: u64 = 21_000;
 /// By then every leader that can promote a member has received a changed tag.
 const TAG_KNOWN_US: u64 = 11_500_000;
 /// Interval at which an operator retries.
-const AGAIN_MS: u64 = 200;
+const RETRY_MS: u64 = 200;
 
 /// The time of a run, which begins in 1970, as an operator types it.
 fn iso(ms: u64) -> String {
@@ -217,7 +217,7 @@ pub fn resume(world: &mut World) {
         return;
     }
     configure(world, false, None);
-    world.soon(AGAIN_MS, AGAIN_MS + 1, Event::Fault(Fault::Resume));
+    world.soon(RETRY_MS, RETRY_MS + 1, Event::Fault(Fault::Resume));
 }
 
 /// Some voter's log has this act, which that voter has not applied yet: it may still be agreed.

@@ -158,7 +158,7 @@ fn copy(world: &mut World, n: usize, spec: &CopyOrder) -> Option<RestoredCopy> {
 
 /// The primary stops, archives its WAL, and has the cluster agree on the cutover.
 pub fn stop(world: &mut World, n: usize, id: u64, epoch: Epoch, stage: u8) {
-    const PATIENCE: u8 = 100;
+    const MAX_POLLS: u8 = 100;
     let node = &world.nodes[n];
     let leader = FaultTarget::Leader.node(world);
     let next = match (stage, node.pg.proc) {
@@ -184,7 +184,7 @@ pub fn stop(world: &mut World, n: usize, id: u64, epoch: Epoch, stage: u8) {
         (2.., _) if node.state.epoch > epoch => {
             return daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
         }
-        (2..PATIENCE, _) => stage + 1,
+        (2..MAX_POLLS, _) => stage + 1,
         _ => {
             let why = format!("it has failed at stage {stage}");
             world.send(

@@ -266,7 +266,7 @@ fn announce(world: &mut World, n: usize, upgrade: &Upgrade) {
     ask(world, n, step);
 }
 
-/// The target instance gets what the first one has flushed.
+/// The target instance gets what the main instance has flushed.
 fn apply_rows(world: &mut World, n: usize) {
     let node = &mut world.nodes[n];
     let Some(Target { pg, .. }) = &mut node.target else {

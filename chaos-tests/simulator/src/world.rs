@@ -135,8 +135,8 @@ impl World {
         }
     }
 
-    pub fn send_raft(&mut self, from: usize, words: Vec<(usize, raft::RaftMessage)>) {
-        for (to, message) in words {
+    pub fn send_raft(&mut self, from: usize, messages: Vec<(usize, raft::RaftMessage)>) {
+        for (to, message) in messages {
             self.send(from, to, Message::Raft(message));
         }
     }
@@ -159,7 +159,7 @@ impl World {
                 continue;
             }
             self.events += 1;
-            events::happen(self, event);
+            events::dispatch(self, event);
             if done(self) {
                 return self.oracle.broken.is_none();
             }

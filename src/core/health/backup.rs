@@ -103,7 +103,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let dated = |what: &str, at_ms: u64| {
         if at_ms > now_ms {
             format!(
-                "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes; see Clocks in docs/backup.md",
+                "the last {what} is dated {}, which is in the future. Hint: check the clocks of all \
+                 nodes; see Clocks in docs/backup.md",
                 utc(at_ms)
             )
         } else {
@@ -134,7 +135,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         add(
             Code::ArchiveIncomplete,
             format!(
-                "the WAL archive has a gap: {segment} is missing, so later commits cannot be recovered. Hint: run `matriarch backup now`"
+                "the WAL archive has a gap: {segment} is missing, so later commits cannot be recovered. \
+                 Hint: run `matriarch backup now`"
             ),
         );
     }

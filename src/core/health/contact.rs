@@ -38,7 +38,8 @@ pub fn lost_contact(facts: &Facts, now: Moment) -> Option<Condition> {
     Some(Condition::new(
         Code::NoMajority,
         format!(
-            "only {reachable} of {voters} voters can be reached from {}, so {effect}. Hint: start {missing} of {}, or repair the network",
+            "only {reachable} of {voters} voters can be reached from {}, so {effect}. Hint: start \
+             {missing} of {}, or repair the network",
             facts.me,
             unreachable.join(", ")
         ),

@@ -54,7 +54,10 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         own.extend(lost.map(|slot| {
             Condition::new(
                 Code::SlotUnusable,
-                format!("replication slot {slot} is invalidated. Hint: drop the slot, and resynchronize its consumer"),
+                format!(
+                    "replication slot {slot} is invalidated. Hint: drop the slot, and resynchronize its \
+                     consumer"
+                ),
             )
         }));
         let inactive = server
@@ -74,7 +77,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             Condition::new(
                 Code::SlotMissing,
                 format!(
-                    "it has no usable copy of logical replication slot {slot}, so promoting it would lose the slot"
+                    "it has no usable copy of logical replication slot {slot}, so promoting it would \
+                     lose the slot"
                 ),
             )
         });

@@ -49,7 +49,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     }
     if state.ttl_ms > usual_ms {
         let text = format!(
-            "the members are overloaded, so the lease was extended to {} s, and a failover may take that long",
+            "the members are overloaded, so the lease was extended to {} s, and a failover may take \
+             that long",
             state.ttl_ms / 1_000
         );
         found.push(Condition::new(Code::LeaseExtended, text));
@@ -143,7 +144,8 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         add(
             Code::ReplicationLoginFailed,
             format!(
-                "could not open a replication connection to {to}, which it needs after a failover or restart: {error}"
+                "could not open a replication connection to {to}, which it needs after a failover or \
+                 restart: {error}"
             ),
         );
     }

@@ -175,14 +175,14 @@ impl<'a> Evidence<'a> {
         let limit_ms = Facts::evidence_ms(&facts.settings);
         let is_current = facts.last_seen > Moment(0) && now.since(facts.last_seen) < limit_ms;
         let recent = facts.members.iter().filter(|aged| {
-            let (name, report) = (aged.report.member(), &aged.report);
-            match *name == facts.me {
-                true => now.since(report.sent_at) < limit_ms,
-                false => {
-                    is_current
-                        && aged.age_ms + now.since(facts.members_at) < limit_ms
-                        && facts.state.member(name).is_some()
-                }
+            let name = aged.report.member();
+            let report = &aged.report;
+            if *name == facts.me {
+                now.since(report.sent_at) < limit_ms
+            } else {
+                is_current
+                    && aged.age_ms + now.since(facts.members_at) < limit_ms
+                    && facts.state.member(name).is_some()
             }
         });
         let reports = recent.map(|aged| (aged.report.member(), &aged.report)).collect();
@@ -226,7 +226,8 @@ impl<'a> Evidence<'a> {
     }
 
     fn member(&self, name: &MemberName, outage: Option<&Option<String>>) -> MemberHealth {
-        let (state, report) = (&self.facts.state, self.reports.get(name).copied());
+        let state = &self.facts.state;
+        let report = self.reports.get(name).copied();
         let info = state.member(name).map(|member| &member.info);
         let is_holder = state.primacy.holder() == Some(name);
         let role = match info {

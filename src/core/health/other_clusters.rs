@@ -35,8 +35,9 @@ pub(super) fn upstream_problem(evidence: &Evidence<'_>, leader: &Report) -> Opti
     let not_followed = |text| Some((Code::UpstreamNotFollowed, text));
     if !running(leader)?.is_streaming() {
         return not_followed(format!(
-            "the standby leader is not streaming from the upstream cluster. Hint: check the upstream cluster, and the PostgreSQL log of \
-             the standby leader; if the WAL or the slot that it needs is gone, `matriarch reinit {} {}` rebuilds this cluster",
+            "the standby leader is not streaming from the upstream cluster. Hint: check the upstream \
+             cluster, and the PostgreSQL log of the standby leader; if the WAL or the slot that it needs \
+             is gone, `matriarch reinit {} {}` rebuilds this cluster",
             facts.scope,
             leader.member()
         ));
@@ -76,9 +77,10 @@ pub(super) fn unreachable(evidence: &Evidence<'_>, primary: &Report) -> Vec<(Cod
     };
     let known = survey.unreachable.iter().filter_map(|(id, why)| {
         Some(format!(
-            "standby {} does not answer, {EFFECT}: {why}. Hint: if it has been promoted to replace this cluster, run \
-             `matriarch demote-cluster --host HOSTS` here at once; otherwise check that cluster, the network and its pg_hba.conf. Run \
-             `matriarch site forget {id}` only if it has been removed permanently",
+            "standby {} does not answer, {EFFECT}: {why}. Hint: if it has been promoted to replace this \
+             cluster, run `matriarch demote-cluster --host HOSTS` here at once; otherwise check that \
+             cluster, the network and its pg_hba.conf. Run `matriarch site forget {id}` only if it has \
+             been removed permanently",
             state.remote_clusters.get(id)?
         ))
     });

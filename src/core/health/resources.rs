@@ -69,7 +69,8 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
     }
     if let Some(collation) = evidence.facts.state.collation_mismatches.get(report.member()) {
         let text = format!(
-            "collation {collation} sorts differently than on the primary, so this member is not promoted automatically"
+            "collation {collation} sorts differently than on the primary, so this member is not \
+             promoted automatically"
         );
         found.push(Condition::new(Code::CollationMismatch, text));
     }
@@ -207,7 +208,8 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
         .is_some_and(|(own, other)| own.hba_digest != other.hba_digest)
     {
         let text = format!(
-            "its pg_hba.conf has other rules for clients than that of {name}, so a failover changes who can connect"
+            "its pg_hba.conf has other rules for clients than that of {name}, so a failover changes who \
+             can connect"
         );
         found.push(Condition::new(Code::HbaMismatch, text));
     }

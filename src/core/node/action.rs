@@ -11,7 +11,7 @@ use tracing::Level;
 /// Something that happened. What can be looked at any time is in [`Observation`](super::Observation).
 #[derive(Debug)]
 pub enum Event {
-    /// Time has passed, or something that is seen has changed.
+    /// Time has passed, or the observation has changed.
     Observe,
     /// The Raft leader requests a report at once.
     ReportRequested,
@@ -33,7 +33,7 @@ pub enum Event {
     Reread,
     /// An operator's request, and the number under which it is answered.
     Request(NodeRequest, u64),
-    /// The daemon was told to stop.
+    /// The daemon was asked to stop.
     Stop,
 }
 
@@ -60,10 +60,10 @@ pub enum Action {
         report: Box<Report>,
         /// Whether it must be sent at once.
         urgent: bool,
-        /// Whether it may be sent at all: it renews the lease, which nobody enforces while the guard hangs.
+        /// Whether it may be sent at all: it renews the lease, which nothing enforces while the guard hangs.
         renews: bool,
     },
-    /// Find PostgreSQL's programs again: the data is of another version.
+    /// Find PostgreSQL's binaries again: the data is of another version.
     FindBinaries,
     /// Probe the local PostgreSQL now.
     Probe,
@@ -110,7 +110,7 @@ pub enum Action {
 /// Why this node must not continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
-    /// It must not take part; the message says why and what to do.
+    /// It must not take part; the message has the reason and a hint.
     #[error("{0}")]
     Misplaced(String),
     /// Raft stopped on this node.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// The Raft leader's newest answer.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderAnswer {
-    /// When its request was sent. The answer may have been delayed; what it says of others is at least as new as this.
+    /// When its request was sent. The answer may have been delayed; its information about other members is at least as new as this.
     pub at: Moment,
     /// Wall time of its arrival, seconds since 1970.
     pub at_s: u64,

@@ -1,4 +1,4 @@
-//! What is recorded, remembered and said when something begins.
+//! Ledger records, state changes and log messages at the start of an operation.
 //!
 //! Invariant: a postmaster is started or promoted as primary only after (1) the ledger has recorded the epoch as used and
 //! (2) the guard has received the lease's deadline, in this order; and never twice in the same epoch. Every operation that

@@ -42,8 +42,8 @@ pub(super) struct Callbacks {
 }
 
 impl Callbacks {
-    /// Takes in what runs; `leads`: it is a verified primary, or the leader of a standby cluster. Returns the callback that is due.
-    pub(super) fn look(&mut self, process: Process, runs_epoch: bool, leads: bool) -> Option<Callback> {
+    /// Records what runs; `leads`: it is a verified primary, or the leader of a standby cluster. Returns the callback that is due.
+    pub(super) fn update(&mut self, process: Process, runs_epoch: bool, leads: bool) -> Option<Callback> {
         let service = match process {
             Process::Down | Process::Ending => Service::Down,
             Process::Up(Some(Role::Primary)) if leads => Service::Primary,

@@ -6,7 +6,7 @@ use crate::node::ledger::{DataOperation, LedgerRecord};
 use crate::postgres::DataDir;
 
 /// How often a standby is started with data that must first replay the archive.
-const MOST_STARTS: u32 = 3;
+const MAX_STARTS: u32 = 3;
 
 /// What is known of one copy of the data, and cannot be read from it. It is replaced as a whole when a clone or a rewind begins,
 /// and when a restore has moved the data.
@@ -31,7 +31,7 @@ impl DataCopy {
     /// Whether it keeps failing on its way through the archive. PostgreSQL cannot replay a restore's change of timeline in hot
     /// standby if a transaction was prepared just before. The next method of cloning does not need that WAL.
     pub(super) fn cannot_catch_up(&self) -> bool {
-        self.needs_archive() && self.starts >= MOST_STARTS
+        self.needs_archive() && self.starts >= MAX_STARTS
     }
 
     /// Records that it streams from the primary.

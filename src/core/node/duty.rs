@@ -13,7 +13,8 @@ const REPLACEMENT_MS: u64 = 3_000;
 impl Core {
     /// What `decide::duty` needs to know of this node.
     pub(super) fn local<'a>(&'a self, observed: &'a Observation) -> Local<'a> {
-        let (ledger, now) = (&self.ledger, observed.now);
+        let ledger = &self.ledger;
+        let now = observed.now;
         let promise = self.replication.promise;
         Local {
             me: &observed.config.name,
@@ -56,7 +57,8 @@ impl Core {
 
     /// What follows from data that the cluster no longer uses, while its target instance may have the right one.
     pub(super) fn exchange_duty(&self, observed: &Observation) -> Option<Duty> {
-        let (found, agreed) = (self.data.system_id()?, observed.state.system_id?);
+        let found = self.data.system_id()?;
+        let agreed = observed.state.system_id?;
         if !observed.state.is_superseded(found) {
             return None;
         }
@@ -78,7 +80,8 @@ impl Core {
     /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain. That
     /// is assumed if a disk fails, and unless another member passes the test. A primary that hangs only needs that no other member fails it.
     pub(super) fn why_to_restart(&self, observed: &Observation) -> Option<&TestProblem> {
-        let (tests, limit_ms) = (&self.tests.results, observed.settings.primary_hang_timeout_ms);
+        let tests = &self.tests.results;
+        let limit_ms = observed.settings.primary_hang_timeout_ms;
         // A server that is shutting down fails these tests, too.
         let is_shutting_down =
             self.operations.stops() && !matches!(self.operations.main(), Some(Operation::Fence(_)));
@@ -139,19 +142,21 @@ impl Core {
     /// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
     /// decide.
     pub(super) fn may_take_part(&self, observed: &Observation) -> Result<(), Unfit> {
-        let (me, state) = (&observed.config.name, &observed.state);
+        let me = &observed.config.name;
+        let state = &observed.state;
         if let Some(other) = &observed.answer.duplicate_of
             && self.role.epoch().is_none()
         {
             return Err(Unfit::Misplaced(format!(
-                "Can't start; there is already a node named '{me}' running at {other}. Hint: set a unique name in the node file"
+                "Can't start; there is already a node named '{me}' running at {other}. Hint: set a \
+                 unique name in the node file"
             )));
         }
         let other = state.namesake(me).filter(|_| state.member(me).is_none());
         if let Some(other) = other {
             return Err(Unfit::Misplaced(format!(
-                "cannot start: PostgreSQL cannot distinguish the name '{me}' from that of member '{other}'. Hint: set a \
-                 different name in the node file"
+                "cannot start: PostgreSQL cannot distinguish the name '{me}' from that of member \
+                 '{other}'. Hint: set a different name in the node file"
             )));
         }
         let is_adopted_primary =
@@ -160,8 +165,8 @@ impl Core {
         match primary.filter(|holder| is_adopted_primary && state.system_id.is_some() && *holder != me) {
             None => Ok(()),
             Some(primary) => Err(Unfit::Misplaced(format!(
-                "postgresql.data_dir: a primary is running in {}, but the primary of this cluster is {primary}. Hint: stop the \
-                 unwanted server and move its data directory away",
+                "postgresql.data_dir: a primary is running in {}, but the primary of this cluster is \
+                 {primary}. Hint: stop the unwanted server and move its data directory away",
                 data_dir(observed)
             ))),
         }
@@ -172,13 +177,13 @@ impl Core {
         if let (Some(found), Some(agreed)) = (self.data.system_id(), observed.state.system_id)
         && found != agreed
         && Some(found) != self.ledger.upstream_id
-        // A major upgrade changes what is agreed, and this node may not have heard of it yet.
+        // A major upgrade changes what is agreed, and this node may not have applied that yet.
         && self.caught_up
         && !(observed.state.is_superseded(found) && (self.exchange_duty(observed).is_some() || !observed.was_primary()))
         {
             return Some(format!(
-                "postgresql.data_dir: {} has system identifier {found}, but this cluster has {agreed}. Hint: move the directory \
-                 away or correct the setting",
+                "postgresql.data_dir: {} has system identifier {found}, but this cluster has {agreed}. \
+                 Hint: move the directory away or correct the setting",
                 data_dir(observed)
             ));
         }

@@ -1,5 +1,5 @@
 //! Failsafe mode, on the side of a standby: while no voter answers, it promises the primary not to take over from it for the
-//! time of a lease. With the promises of all members the primary goes on; see [`crate::node::failsafe`].
+//! time of a lease. With the promises of all members the primary continues; see [`crate::node::failsafe`].
 
 use super::Core;
 use super::observation::Observation;
@@ -36,7 +36,7 @@ impl FailsafePromise {
         epoch > self.epoch && now < self.until
     }
 
-    /// Whether the primary of `epoch` was there a moment ago, although no voter says so.
+    /// Whether the primary of `epoch` was there a moment ago, although no voter confirms it.
     pub(super) fn is_for(&self, epoch: Epoch, now: Moment) -> bool {
         epoch == self.epoch && now < self.until
     }
@@ -126,7 +126,7 @@ impl Core {
             .then(|| Duty::Wait(why.to_owned()))
     }
 
-    /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
+    /// Why this node must not be promoted: it lacks what the last primary wrote while it reached no voter.
     pub(super) fn why_behind_failsafe(&self, observed: &Observation) -> Option<String> {
         let (_, last) = observed.state.primacy.last()?;
         let (_, kept) = self

@@ -1,4 +1,4 @@
-//! What is recorded, remembered and said when an operation has ended.
+//! Ledger records, state changes and log messages at the end of an operation.
 
 use super::Core;
 use super::action::{Action, Unfit};
@@ -23,7 +23,7 @@ const PERMANENT_AFTER: u32 = 3;
 /// Pause before an unavailable data directory is inspected again.
 const INSPECT_RETRY: Backoff = Backoff::new(RETRY_MS, 5_000);
 /// Pause before a standby's slot maintenance is repeated, ms; it is not urgent.
-const TIDY_RETRY_MS: u64 = 10_000;
+const SLOT_SYNC_RETRY_MS: u64 = 10_000;
 /// Pause before logical slots are copied again, ms: it takes a restart of the standby.
 const COPY_SLOTS_RETRY_MS: u64 = 60_000;
 /// Shortest time without promotion after `pre_promote` has refused one, ms.
@@ -58,7 +58,7 @@ impl Core {
             OperationResult::Inspected(found, founding) => {
                 self.data.inspected(found, founding, &self.ledger);
                 if let Some(why) = self.data.foreign.clone() {
-                    // No reinitialization replaces files that are not ours. Data of another version may need other programs.
+                    // No reinitialization replaces files that are not ours. Data of another version may need other binaries.
                     self.reinit.is_pending = false;
                     self.actions.push(Action::FindBinaries);
                     return self.on_unavailable(why, observed);
@@ -352,7 +352,8 @@ impl Core {
     }
 
     fn on_failure(&mut self, operation: &Operation, failure: &Failure, observed: &Observation) {
-        let (what, why) = (operation.kind(), failure.to_string());
+        let what = operation.kind();
+        let why = failure.to_string();
         self.health.doubt(observed.now);
         self.actions.warn(format!("{what} failed: {why}"));
         self.server.trouble = Some(format!("{what} failed: {why}"));
@@ -372,7 +373,7 @@ impl Core {
             }
             Operation::RestartStandby { .. } => {
                 if observed.guard.postmaster.is_some() {
-                    // It runs with its former settings, and its report says which ones were refused.
+                    // It runs with its former settings, and its report lists which ones were refused.
                     self.server.trouble = None;
                 }
                 self.end_restart(Some(why));
@@ -399,7 +400,7 @@ impl Core {
             Operation::SyncStandbySlots(_)
             | Operation::MaintainPrimary {
                 checkpoint: false, ..
-            } => return TIDY_RETRY_MS,
+            } => return SLOT_SYNC_RETRY_MS,
             Operation::CopySlots { .. } => return COPY_SLOTS_RETRY_MS,
             _ => return RETRY_MS,
         }

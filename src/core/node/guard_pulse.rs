@@ -6,7 +6,7 @@ use super::observation::Observation;
 use crate::cluster::Moment;
 
 /// Time without a tick after which the guard counts as hung, ms; two are at most 100 ms apart while a deadline is set.
-const STILL_MS: u64 = 600;
+const STALLED_MS: u64 = 600;
 /// Time that PostgreSQL gets to end its child processes before it is killed, ms.
 const KILL_MS: u64 = 150;
 
@@ -29,7 +29,7 @@ impl GuardPulse {
 
     /// Returns whether the guard is alive; if it is not, PostgreSQL is stopped without it, and the lease is not renewed until
     /// the guard recovers. `is_primary`: there is a deadline to enforce.
-    pub(super) fn look(&mut self, observed: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
+    pub(super) fn update(&mut self, observed: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
         let now = observed.now;
         if self.ticks.0 != observed.heartbeat || !is_primary || observed.state.pause.is_on() {
             self.ticks = (observed.heartbeat, now);
@@ -37,7 +37,7 @@ impl GuardPulse {
             return true;
         }
         // On a machine where even the guard runs late, leases are longer.
-        if now.since(self.ticks.1) <= STILL_MS.max(observed.state.ttl_ms / 4) {
+        if now.since(self.ticks.1) <= STALLED_MS.max(observed.state.ttl_ms / 4) {
             return true;
         }
         let pid = observed.guard.postmaster;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A primary on a full disk often keeps running: it refuses single rows for as long as its last WAL segment lasts. So it
-//! ends its epoch itself, but only if the leader says that another member may be promoted. An unfit node reports the
+//! ends its epoch itself, but only if the leader reports that another member may be promoted. An unfit node reports the
 //! reason and recovers by itself. The disk is checked beside the loop, one check at a time: a disk that does not answer
 //! blocks one thread, and counts as unusable.
 
@@ -25,15 +25,15 @@ const WINDOW_MS: u64 = 60_000;
 /// may pass, and this node may be the only one with all data.
 const CRASH_BACKOFF: Backoff = Backoff::new(5_000, 20_000);
 /// Interval of disk checks while PostgreSQL runs, and while the disk is unusable, ms.
-const LOOK_MS: u64 = 2_000;
-const AGAIN_MS: u64 = 5_000;
+const CHECK_INTERVAL_MS: u64 = 2_000;
+const RECHECK_MS: u64 = 5_000;
 /// Time that the report of an ended epoch and the next start wait for the disk check, ms: the disk may first have to
 /// write what was pending at a crash.
-const PATIENCE_MS: u64 = 1_000;
+const CHECK_WAIT_MS: u64 = 1_000;
 /// Time after which an unanswered disk check makes the disk unusable, ms.
 const HUNG_MS: u64 = 10_000;
 /// Consecutive checks that must find the disk full before a running primary steps down: one may be a short peak.
-const LOOKS: u32 = 2;
+const CONFIRMING_CHECKS: u32 = 2;
 
 /// What PostgreSQL needs the disk for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(super) struct Health {
     /// Result of the last disk check; `None` until the disk is checked after PostgreSQL went down.
     disk: Option<Result<(), Failure>>,
     /// Consecutive checks that found the disk unusable.
-    bad_looks: u32,
+    failed_checks: u32,
     next: Moment,
     /// Since when the running disk check has not answered.
     checking: Option<Moment>,
@@ -100,8 +100,8 @@ impl Health {
             self.doubt(now);
         }
         if postmaster.is_some() {
-            self.next = now.plus(LOOK_MS);
-            self.bad_looks = 0;
+            self.next = now.plus(CHECK_INTERVAL_MS);
+            self.failed_checks = 0;
         }
         self.postmaster = postmaster;
         self.ours = ours && postmaster.is_some();
@@ -126,7 +126,7 @@ impl Health {
     }
 
     /// The disk check that begins now, if one is due. `dir` is named if the last one does not answer.
-    pub(super) fn look(&mut self, dir: &Path, now: Moment) -> Option<DiskUse> {
+    pub(super) fn update(&mut self, dir: &Path, now: Moment) -> Option<DiskUse> {
         while self.ends.front().is_some_and(|at| now.since(*at) > WINDOW_MS) {
             self.ends.pop_front();
         }
@@ -157,13 +157,13 @@ impl Health {
             Err(_) => self.disk.as_ref() != Some(&found),
             Ok(()) => matches!(self.disk, Some(Err(_))),
         };
-        self.bad_looks = if found.is_err() { self.bad_looks + 1 } else { 0 };
+        self.failed_checks = if found.is_err() { self.failed_checks + 1 } else { 0 };
         let pause = if std::mem::take(&mut self.has_overlapped) {
             0
         } else if self.postmaster.is_some() {
-            LOOK_MS
+            CHECK_INTERVAL_MS
         } else {
-            AGAIN_MS
+            RECHECK_MS
         };
         self.next = if found.is_ok() && self.postmaster.is_none() {
             // No further check until PostgreSQL starts or something fails.
@@ -178,7 +178,7 @@ impl Health {
     /// Whether the disk was checked since PostgreSQL went down, or does not answer in time; the report of an ended epoch
     /// includes the result.
     pub(super) fn is_known(&self, now: Moment) -> bool {
-        let late = |since| now.since(since) > PATIENCE_MS;
+        let late = |since| now.since(since) > CHECK_WAIT_MS;
         self.disk.is_some() || self.checking.is_some_and(late)
     }
 
@@ -202,7 +202,7 @@ impl Health {
     /// Why a running primary should step down: its disk is unusable, and that is no short peak.
     pub(super) fn lasting_fault(&self) -> Option<&Failure> {
         let why = self.disk.as_ref()?.as_ref().err()?;
-        (self.bad_looks >= LOOKS).then_some(why)
+        (self.failed_checks >= CONFIRMING_CHECKS).then_some(why)
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
         health.saw(Some(pid), false, "", at(ms));
         health.saw(Some(pid), ours, "", at(ms + 10));
         health.saw(None, false, "was killed by signal 6", at(ms + 20));
-        health.look(Path::new("/srv/pg"), at(ms + 20));
+        health.update(Path::new("/srv/pg"), at(ms + 20));
         health.checked(Ok(()), at(ms + 30));
     }
 
@@ -227,7 +227,7 @@ mod tests {
         let missing = || Err(transient!("a tablespace is missing"));
         for check_ends_first in [true, false] {
             let mut health = Health::default();
-            health.look(Path::new("/"), at(0));
+            health.update(Path::new("/"), at(0));
             if check_ends_first {
                 health.checked(missing(), at(10));
                 health.data_moved(at(20));
@@ -235,9 +235,9 @@ mod tests {
                 health.data_moved(at(10));
                 health.checked(missing(), at(20));
             }
-            assert_eq!(health.look(Path::new("/"), at(20)), Some(DiskUse::Rejoin));
+            assert_eq!(health.update(Path::new("/"), at(20)), Some(DiskUse::Rejoin));
             health.checked(missing(), at(30));
-            assert_eq!(health.look(Path::new("/"), at(40)), None);
+            assert_eq!(health.update(Path::new("/"), at(40)), None);
         }
     }
 
@@ -293,29 +293,29 @@ mod tests {
     #[test]
     fn the_disk_check_is_repeated_and_awaited_after_postgresql_exits() {
         let mut health = Health::default();
-        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
-        assert!(!health.is_known(at(PATIENCE_MS)));
+        assert_eq!(health.update(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
+        assert!(!health.is_known(at(CHECK_WAIT_MS)));
         assert!(
-            health.is_known(at(PATIENCE_MS + 1)),
+            health.is_known(at(CHECK_WAIT_MS + 1)),
             "nothing waits for it any longer"
         );
         health.checked(Ok(()), at(10));
         assert!(health.is_known(at(10)) && health.stuck(at(10)).is_none());
         assert_eq!(
-            health.look(Path::new("/srv/pg"), at(500_000)),
+            health.update(Path::new("/srv/pg"), at(500_000)),
             None,
             "no checks without end"
         );
         health.saw(Some(1), false, "", at(600_000));
         assert_eq!(
-            health.look(Path::new("/srv/pg"), at(600_000 + LOOK_MS)),
+            health.update(Path::new("/srv/pg"), at(600_000 + CHECK_INTERVAL_MS)),
             Some(DiskUse::KeepRunning)
         );
         health.checked(Ok(()), at(603_000));
         health.saw(None, false, "", at(603_010));
         assert!(!health.is_known(at(603_010)));
         assert_eq!(
-            health.look(Path::new("/srv/pg"), at(603_010)),
+            health.update(Path::new("/srv/pg"), at(603_010)),
             Some(DiskUse::Start)
         );
     }
@@ -325,14 +325,14 @@ mod tests {
         let mut health = Health::default();
         assert!(health.checked(Err(transient!("the disk is full")), at(0)));
         assert_eq!(health.stuck(at(0)).as_deref(), Some("the disk is full"));
-        assert_eq!(health.look(Path::new("/"), at(AGAIN_MS - 1)), None);
+        assert_eq!(health.update(Path::new("/"), at(RECHECK_MS - 1)), None);
         health.doubt(at(100));
         assert_eq!(
             health.stuck(at(100)).as_deref(),
             Some("the disk is full"),
             "bad news stay until better"
         );
-        assert_eq!(health.look(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
+        assert_eq!(health.update(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
         assert!(health.checked(Ok(()), at(200)));
         assert_eq!(health.stuck(at(200)), None);
     }
@@ -340,10 +340,10 @@ mod tests {
     #[test]
     fn a_disk_that_does_not_answer_is_unusable_until_it_does() {
         let mut health = Health::default();
-        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
-        assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS)), None);
+        assert_eq!(health.update(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
+        assert_eq!(health.update(Path::new("/srv/pg"), at(HUNG_MS)), None);
         assert_eq!(health.stuck(at(HUNG_MS)), None);
-        assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
+        assert_eq!(health.update(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
         assert_eq!(
             health.stuck(at(HUNG_MS + 1)).as_deref(),
             Some("the file system of /srv/pg is not responding")
@@ -358,7 +358,7 @@ mod tests {
         health.saw(Some(1), false, "", at(0));
         health.checked(Err(transient!("the disk is full")), at(0));
         assert_eq!(health.lasting_fault(), None);
-        health.checked(Err(transient!("the disk is full")), at(LOOK_MS));
+        health.checked(Err(transient!("the disk is full")), at(CHECK_INTERVAL_MS));
         assert!(health.lasting_fault().is_some());
     }
 }

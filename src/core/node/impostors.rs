@@ -136,8 +136,9 @@ fn reported_position(aged: &AgedReport) -> Option<(Lsn, u64)> {
 /// The primary's warning about a suspect name.
 pub(super) fn warning(name: &MemberName) -> String {
     format!(
-        "another server streams from the primary under the name of {name}; {name} is not used as a synchronous standby. \
-         Hint: find it in pg_stat_replication, and stop it or change application_name in its primary_conninfo"
+        "another server streams from the primary under the name of {name}; {name} is not used as a \
+         synchronous standby. Hint: find it in pg_stat_replication, and stop it or change \
+         application_name in its primary_conninfo"
     )
 }
 
@@ -206,7 +207,8 @@ mod tests {
                 client_addr: Some(address.to_owned()),
                 ..sender("b", 5)
             };
-            let (report, age_ms) = (report.clone(), now - reported_at);
+            let report = report.clone();
+            let age_ms = now - reported_at;
             let answer = LeaderAnswer {
                 at: Moment(now),
                 digest: Arc::new(vec![AgedReport { report, age_ms }]),

@@ -90,7 +90,7 @@ impl Lease {
     }
 
     /// Applies what all members have promised, which replaces the last grant: the primary stops as soon as they no longer keep it.
-    /// The guard enforces whichever ends later; nobody takes over before either.
+    /// The guard enforces whichever ends later; no node takes over before either.
     pub fn vouch(&mut self, grant: LeaseGrant, sent_at: Moment, guard: &mut impl Enforcer) {
         let until = lease::deadline(sent_at, grant.ttl_ms);
         let holds = grant.epoch == self.epoch
@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_lease_follows_the_grants_and_the_guard_follows_the_lease() {
-        let (mut lease, mut guard) = (Lease::default(), TestGuard::default());
+        let mut lease = Lease::default();
+        let mut guard = TestGuard::default();
         assert!(!lease.enforce(Epoch(3), &mut guard), "there is no lease yet");
         lease.accept(GRANT, Moment(1_000), &mut guard);
         assert_eq!((lease.observation().until, guard.armed), (Moment(3_000), None));
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn pausing_clears_the_deadline_and_resuming_restores_it() {
-        let (mut lease, mut guard) = (Lease::default(), TestGuard::default());
+        let mut lease = Lease::default();
+        let mut guard = TestGuard::default();
         lease.accept(GRANT, Moment(1_000), &mut guard);
         lease.enforce(Epoch(3), &mut guard);
         assert!(

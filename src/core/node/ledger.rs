@@ -36,7 +36,7 @@ pub struct LedgerRecord {
     /// How far the primary of an epoch had written when this node gave such a promise.
     #[serde(default, rename = "kept")]
     pub failsafe_position: Option<(Epoch, Lsn)>,
-    /// While the data changes places with that of another major version: that one's system identifier and copy.
+    /// While the data is exchanged with that of another major version: that one's system identifier and copy.
     #[serde(default)]
     pub exchanging: Option<(u64, Incarnation)>,
     /// Whether this standby leader is, or was, cloned to rebuild its cluster, which has not yet agreed on the new timeline.

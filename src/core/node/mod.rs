@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
-//! is seen and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
+//! it observes and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
 //!
 //! State is grouped by what it belongs to, and a group is replaced as a whole when its subject changes. Put a new field into the
 //! group with the shortest life that fits, so that nothing has to reset it.
@@ -135,7 +135,7 @@ pub struct Core {
     run: u64,
     /// Whether this node has applied everything that the leader had applied when it first answered.
     caught_up: bool,
-    /// Set once the daemon was told to stop.
+    /// Set once the daemon was asked to stop.
     shutdown: Option<Shutdown>,
 
     // What it has observed and done on this machine, across postmasters and epochs.
@@ -309,7 +309,7 @@ impl Core {
         left.fold(TICK_MS, u64::min)
     }
 
-    /// Takes in an event and what is seen now; returns what to do, in this order.
+    /// Handles an event and the current observation; returns the actions in execution order.
     pub fn step(&mut self, event: Event, observed: &Observation) -> Vec<Action> {
         self.postmaster.identify(observed);
         self.handle_event(event, observed);
@@ -369,22 +369,23 @@ impl Core {
         }
     }
 
-    /// One pass: takes in what is seen, decides the duty, begins the next operations, reports.
+    /// One pass: processes the observation, decides the duty, begins the next operations, reports.
     fn pass(&mut self, observed: &Observation) -> Result<(), Unfit> {
         let is_primary = self.role.epoch().is_some();
-        let renews = self.pulse.look(observed, is_primary, &mut self.actions);
+        let renews = self.pulse.update(observed, is_primary, &mut self.actions);
         if let Some(why) = &observed.group.fatal
             && !self.is_withdrawing(observed)
         {
             return Err(Unfit::Raft(why.clone()));
         }
-        self.look_at_health(observed);
+        self.check_health(observed);
         self.watch_target(observed);
         self.observe(observed)?;
         self.run_self_tests(observed);
-        let (runs_epoch, serves) = (self.role.epoch().is_some(), self.role.is_verified_primary());
+        let runs_epoch = self.role.epoch().is_some();
+        let serves = self.role.is_verified_primary();
         let leads = serves || observed.is_standby_leader();
-        let due = self.callbacks.look(self.process(observed), runs_epoch, leads);
+        let due = self.callbacks.update(self.process(observed), runs_epoch, leads);
         self.actions.call_back(due);
         self.compare_settings(observed);
         self.bind_lease(observed);
@@ -415,7 +416,7 @@ impl Core {
             self.begin(operation, observed);
         }
         let status = self.status_line(observed);
-        for line in self.published.lines.look(observed, status) {
+        for line in self.published.lines.update(observed, status) {
             self.actions.info(line);
         }
         if self.caught_up
@@ -434,12 +435,13 @@ impl Core {
         Ok(())
     }
 
-    /// Takes in crashes and the free space of the disk.
-    fn look_at_health(&mut self, observed: &Observation) {
+    /// Records crashes and the free space of the disk.
+    fn check_health(&mut self, observed: &Observation) {
         let Some(section) = &observed.config.postgresql else {
             return;
         };
-        let (guard, now) = (&observed.guard, observed.now);
+        let guard = &observed.guard;
+        let now = observed.now;
         let exit = observed.last_exit();
         // After its deadline the guard stops a primary, and a dying guard takes PostgreSQL with it.
         let guarded = self.role.epoch().is_some() && now >= decide::lease::stop_at(observed.lease.until);
@@ -449,7 +451,7 @@ impl Core {
             self.actions.call_back(due);
             self.actions.push(Action::LogPortOwner);
         }
-        if let Some(need) = self.health.look(&section.data_dir, now) {
+        if let Some(need) = self.health.update(&section.data_dir, now) {
             self.actions.push(Action::CheckDisk(need));
         }
     }
@@ -457,7 +459,7 @@ impl Core {
     /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
     fn run_self_tests(&mut self, observed: &Observation) {
         let before = std::mem::take(&mut self.tests.results);
-        for check in self.tests.look(observed, &self.health.tablespaces, &self.stall) {
+        for check in self.tests.update(observed, &self.health.tablespaces, &self.stall) {
             self.actions.push(Action::Check(check));
         }
         let is_new = |problem: &&TestProblem, known: &SelfTests| {
@@ -481,10 +483,11 @@ impl Core {
         }
     }
 
-    /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
+    /// Records what the guard, the probe and the leader have reported; fails if this node must not take part.
     fn observe(&mut self, observed: &Observation) -> Result<(), Unfit> {
         self.may_take_part(observed)?;
-        let (answer, state) = (&observed.answer, &observed.state);
+        let answer = &observed.answer;
+        let state = &observed.state;
         if self.ledger.is_adopted && self.process(observed) == Process::Down && self.operations.is_idle() {
             self.record(|ledger| ledger.is_adopted = false);
         }
@@ -492,7 +495,7 @@ impl Core {
             self.caught_up = true;
             self.give_up_earlier_epoch(observed);
             if self.ledger.is_new {
-                // The ledger was lost, and cannot say which epochs were used here.
+                // The ledger was lost, so it is unknown which epochs were used here.
                 self.record(|ledger| {
                     ledger.used = state.epoch;
                     ledger.is_new = false;
@@ -500,17 +503,17 @@ impl Core {
             }
         }
         self.watch_restore(observed);
-        if let Some(primary) = self.primary.look(observed) {
+        if let Some(primary) = self.primary.update(observed) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        self.stall.look(observed, self.tests.lacks_link(observed));
+        self.stall.update(observed, self.tests.lacks_link(observed));
         if self.divergence().is_none() {
-            self.postmaster.look(observed, &self.stall, &mut self.data);
+            self.postmaster.update(observed, &self.stall, &mut self.data);
             self.wal.note_location(observed);
         }
         self.give_up_stranded(observed);
         self.watch_archive_need(observed);
-        self.slots.look(observed);
+        self.slots.update(observed);
         self.expire_failsafe_promise(observed.now);
         let followed = self.postmaster.streamed_in(observed) == Some(state.epoch);
         if followed {
@@ -570,7 +573,7 @@ impl Core {
 
     /// Compares the newest probe with the written and the agreed settings.
     fn compare_settings(&mut self, observed: &Observation) {
-        self.read_back.look(observed);
+        self.read_back.update(observed);
         let writes = self.operations.main().is_some_and(Operation::configures);
         let Some(probe) = self.read_back.probe(observed).filter(|_| !writes) else {
             return;
@@ -586,7 +589,8 @@ impl Core {
             match finding {
                 Finding::Unreplicated(why) => {
                     self.actions.warn(format!(
-                        "{why}: commits were acknowledged without standbys, so only this node may be primary for now"
+                        "{why}: commits were acknowledged without standbys, so only this node may be \
+                         primary for now"
                     ));
                     self.abort(Slot::Proof);
                     self.replication.configured = None;
@@ -599,8 +603,8 @@ impl Core {
                 }
                 Finding::Changed(names) => {
                     self.actions.warn(format!(
-                        "external change of {names} detected; restoring the configured values. Hint: use `matriarch edit-config` \
-                         to change a setting"
+                        "external change of {names} detected; restoring the configured values. Hint: \
+                         use `matriarch edit-config` to change a setting"
                     ));
                     self.replication.configured = None;
                 }
@@ -676,7 +680,8 @@ impl Core {
     /// Whether acknowledged commits are safe and, with `stale_reads_wait`, whether no other node can still serve an older
     /// state.
     fn gate_is_open(&self, observed: &Observation) -> bool {
-        let (state, settings) = (&observed.state, &observed.settings);
+        let state = &observed.state;
+        let settings = &observed.settings;
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
         let origin = state.primacy.origin().map(|(origin, _)| origin);
         let stale = settings.stale_reads_wait
@@ -695,7 +700,7 @@ impl Core {
         is_this && observed.probed.status == Some(ServerStatus::Stopping) && !is_unmanaged
     }
 
-    /// A new identity for a copy of the data: no two are the same, because a daemon draws `run` anew and makes at most one
+    /// A new identity for a copy of the data: no two are the same, because a daemon generates a new `run` and makes at most one
     /// copy in a millisecond.
     fn new_copy(&self, observed: &Observation) -> Incarnation {
         // SplitMix64's output function, which maps different numbers to different ones.

@@ -98,8 +98,8 @@ impl Core {
             };
         }
         // Also while the daemon stops: the end of the WAL is part of a primary's last report.
-        if let Some(look) = self.next_inspection(observed) {
-            return begin(look);
+        if let Some(inspection) = self.next_inspection(observed) {
+            return begin(inspection);
         }
         if self.is_leaving() || self.is_held_back(observed) {
             return Vec::new();
@@ -174,7 +174,7 @@ impl Core {
                 operation.kind()
             );
             if matches!(operation, Operation::Clone { .. } | Operation::Rewind { .. }) {
-                // What the operation has left behind is judged by the ledger, not by earlier inspections.
+                // What the operation has left behind is determined from the ledger, not from earlier inspections.
                 self.data = DataDirStatus::default();
             }
             self.actions.info(line);
@@ -384,11 +384,11 @@ impl Core {
         let is_urgent = work.as_ref().is_some_and(|work| self.slots.has_newcomer(work));
         let is_due =
             is_urgent || (checkpoint || work.is_some()) && self.retries.may(Kind::Maintain, observed.now);
-        let chores = is_due.then(|| Operation::MaintainPrimary {
+        let maintenance = is_due.then(|| Operation::MaintainPrimary {
             checkpoint,
             work: work.map(Box::new),
         });
-        proof.into_iter().chain(chores).map(Step::Begin).collect()
+        proof.into_iter().chain(maintenance).map(Step::Begin).collect()
     }
 
     /// The pending proof, if it may begin now.
@@ -568,7 +568,8 @@ impl Core {
 
     /// Ends the stream of a diverged standby, which must neither receive nor acknowledge the primary's WAL.
     fn disconnect(&self, observed: &Observation) -> Option<Step> {
-        let (wanted, answers) = (self.configuration(observed, None), true);
+        let wanted = self.configuration(observed, None);
+        let answers = true;
         let is_due = self.process(observed) == Process::Up(Some(Role::Replica))
             && self.replication.is_outdated(&wanted)
             && self.retries.may(Kind::Configure, observed.now);
@@ -634,7 +635,8 @@ impl Core {
                 "pg_rewind reported that no rewind is required, but {why}"
             )));
         }
-        let (copy, why) = (self.new_copy(observed), why.to_owned());
+        let copy = self.new_copy(observed);
+        let why = why.to_owned();
         let from = from?;
         Some(Step::Begin(Operation::Rewind {
             from,
@@ -657,7 +659,8 @@ impl Core {
         let methods = observed
             .followed_cluster()
             .map(|followed| followed.replica_methods.clone());
-        let (asked, removes) = (&self.reinit, observed.effective.remove_on_diverged_timelines);
+        let asked = &self.reinit;
+        let removes = observed.effective.remove_on_diverged_timelines;
         let diverged = self.data.data != Data::Absent && !asked.is_pending;
         if diverged && removes == Some(false) {
             return Some(Step::Blocked(format!(
@@ -710,8 +713,8 @@ impl Core {
 
     /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
     fn restore_data(&self, observed: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
-        let awaits_nobody = self.primary.is_gone(observed.now) || observed.follows_archive();
-        let is_due = self.data.data == Data::Absent && awaits_nobody && observed.restores_alone();
+        let expects_no_primary = self.primary.is_gone(observed.now) || observed.follows_archive();
+        let is_due = self.data.data == Data::Absent && expects_no_primary && observed.restores_alone();
         let from = Source {
             at: None,
             spaces: Vec::new(),
@@ -724,7 +727,8 @@ impl Core {
             repository: None,
         };
         is_due.then(|| {
-            let (copy, why) = (self.new_copy(observed), why.to_owned());
+            let copy = self.new_copy(observed);
+            let why = why.to_owned();
             Step::Begin(Operation::Clone {
                 from,
                 copy,

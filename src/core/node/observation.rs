@@ -13,14 +13,14 @@ use crate::guard::GuardState;
 use crate::postgres::{Probe, ServerStatus, Tablespace};
 use std::sync::Arc;
 
-/// Age after which a report says nothing about a primary, ms.
+/// Age after which a report about a primary is stale, ms.
 pub(super) const STALE_MS: u64 = 3_000;
 /// Age of its report after which a primary is not copied from, and does not prove that a standby's stream fails, ms.
 const THERE_MS: u64 = 1_000;
 /// Age after which the leader's opinion on who may be promoted counts no longer, ms.
 const OPINION_MS: u64 = 2_000;
 
-/// Everything that a decision depends on besides the node's own memory; collected anew for every step.
+/// Everything that a decision depends on besides the node's own memory; collected for every step.
 #[derive(Clone, Debug)]
 pub struct Observation {
     /// This machine's clock.
@@ -74,12 +74,12 @@ pub struct GroupObservation {
     pub fatal: Option<String>,
 }
 
-/// What this node hears from the agreed primary directly.
+/// What this node receives from the agreed primary directly.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HolderObservation {
     /// Time since its last report, ms.
     pub silence_ms: Option<u64>,
-    /// Whether its newest report says that its epoch has ended.
+    /// Whether its newest report shows that its epoch has ended.
     pub has_ended: bool,
 }
 
@@ -120,7 +120,7 @@ pub struct ServerObservation {
 /// Result of the last probe.
 #[derive(Clone, Debug, Default)]
 pub struct Probed {
-    /// The probed postmaster; a result says nothing about a later one.
+    /// The probed postmaster; a result does not apply to a later one.
     pub postmaster: Option<i32>,
     /// Its last answer.
     pub probe: Option<Arc<Probe>>,
@@ -262,7 +262,8 @@ impl Observation {
         let standbys = |clonefrom: bool| {
             self.answer.digest.iter().filter_map(move |aged| {
                 let name = aged.report.member();
-                let (member, (_, epoch)) = (self.state.member(name)?, self.state.primacy.held()?);
+                let member = self.state.member(name)?;
+                let (_, epoch) = self.state.primacy.held()?;
                 let there = aged.age_ms + age_ms < STALE_MS && *name != self.config.name;
                 let fits = member.info.tags.clonefrom == clonefrom && view::streams(&aged.report, epoch);
                 member.info.postgres.clone().filter(|_| there && fits)
@@ -328,7 +329,7 @@ impl Observation {
         Some((aged.report.member(), aged.report.postgres.as_ref()?.oldest?))
     }
 
-    /// Whether the leader has recently said that another member may be promoted.
+    /// Whether the leader has recently reported that another member may be promoted.
     pub(super) fn has_successor(&self) -> bool {
         self.answer.has_successor(&self.config.name, self.now)
     }
@@ -353,7 +354,7 @@ impl Observation {
 }
 
 impl LeaderAnswer {
-    /// Whether the leader has recently said that a member other than `me` may be promoted.
+    /// Whether the leader has recently reported that a member other than `me` may be promoted.
     pub fn has_successor(&self, me: &MemberName, now: Moment) -> bool {
         let is_recent = now.since(self.at) < OPINION_MS;
         let candidates = self.standing.iter().flat_map(|standing| &standing.candidates);
@@ -369,16 +370,17 @@ mod tests {
     #[test]
     fn startup_and_recovery_are_not_treated_as_a_hang() {
         let mut probed = Probed::default();
-        let mut look = |pid, status, ms| {
+        let mut update = |pid, status, ms| {
             probed = std::mem::take(&mut probed).unanswered(Some(pid), status, Moment(ms));
             (probed.failing_since, probed.hanging_since)
         };
-        let (at, starting) = (|ms| Some(Moment(ms)), Some(ServerStatus::Starting));
-        assert_eq!(look(7, starting, 1_000), (at(1_000), None));
-        assert_eq!(look(7, starting, 60_000), (at(1_000), None));
+        let at = |ms| Some(Moment(ms));
+        let starting = Some(ServerStatus::Starting);
+        assert_eq!(update(7, starting, 1_000), (at(1_000), None));
+        assert_eq!(update(7, starting, 60_000), (at(1_000), None));
         let ready = Some(ServerStatus::Ready);
-        assert_eq!(look(7, ready, 60_020), (at(1_000), at(60_020)));
-        assert_eq!(look(7, ready, 61_000), (at(1_000), at(60_020)));
-        assert_eq!(look(8, starting, 62_000), (at(62_000), None), "another server");
+        assert_eq!(update(7, ready, 60_020), (at(1_000), at(60_020)));
+        assert_eq!(update(7, ready, 61_000), (at(1_000), at(60_020)));
+        assert_eq!(update(8, starting, 62_000), (at(62_000), None), "another server");
     }
 }

@@ -70,7 +70,7 @@ pub struct Source {
     pub spaces: Vec<Tablespace>,
     /// The system identifier that the copy must have.
     pub system_id: Option<u64>,
-    /// How many copies were made since this node last streamed: the methods that made them are passed over.
+    /// How many copies were made since this node last streamed: the methods that made them are skipped.
     pub made: usize,
     /// The methods to use, by name; empty: the configured ones.
     pub methods: Vec<String>,
@@ -89,7 +89,7 @@ pub struct Source {
 pub enum Stop {
     /// A standby stops before its data is rewound or replaced, or because this node is no member (`why`).
     Standby {
-        /// Why it is stopped for good.
+        /// Why it is stopped permanently.
         why: Option<String>,
     },
     /// The daemon stops.
@@ -106,7 +106,7 @@ pub enum Stop {
     },
     /// An operator requested a restart of the primary of this epoch.
     Restart(Epoch),
-    /// Somebody else has begun to stop it.
+    /// Another process has begun to stop it.
     Begun,
     /// The primary stops to follow the primary of another cluster.
     Demoted,
@@ -190,7 +190,7 @@ pub enum Operation {
         /// The newest timeline of any other member's data: a restored backup must come to a later one.
         others: Option<Timeline>,
     },
-    /// Make an adopted primary the first one of this cluster.
+    /// Make an adopted primary the first primary of this cluster.
     Adopt {
         /// The epoch.
         epoch: Epoch,
@@ -220,7 +220,7 @@ pub enum Operation {
         min_lsn: Option<Lsn>,
         /// Members that need a replication slot.
         slots: Vec<MemberName>,
-        /// Copies of logical replication slots that lack catalog rows: nobody may use them.
+        /// Copies of logical replication slots that lack catalog rows: they must not be used.
         incomplete: Vec<String>,
     },
     /// Continue with a primary that ran on while the daemon was restarted.

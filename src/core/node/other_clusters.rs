@@ -17,10 +17,8 @@ impl Core {
         if !self.caught_up {
             return;
         }
-        let (is_standby, generation) = (
-            observed.state.primacy.is_standby(),
-            observed.state.handover.generation,
-        );
+        let is_standby = observed.state.primacy.is_standby();
+        let generation = observed.state.handover.generation;
         if !is_standby && observed.primary_endpoint(false).is_some() {
             self.primary_seen_at = Some(observed.now);
         }

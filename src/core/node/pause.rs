@@ -5,9 +5,9 @@
 //!  resume agreed -> the guard drops the endless deadline -> the next grant sets a new one -> reported (`rearmed`)
 //! ```
 //!
-//! The deadline is removed only for a pause that is in force *now*: a daemon that has just started replays the log, in
+//! The deadline is removed only for a pause that is in force *now*: a daemon that has just started replays the Raft log, in
 //! which a pause may be long over, and must not act on it before it has caught up with the leader. A pause whose end this
-//! node has not heard of cannot have ended: resuming is complete only with this node's own report (`cluster/pause.rs`).
+//! node has not applied cannot have ended: resuming is complete only with this node's own report (`cluster/pause.rs`).
 
 use super::Core;
 use super::action::Action;
@@ -19,14 +19,14 @@ use crate::decide::lease;
 
 impl Core {
     /// Whether a pause leaves PostgreSQL to its operators: this node has nothing to finish, neither what one of them has asked for
-    /// nor a copy or rewind that has begun, of which nobody has a use for half. A server that runs is not stopped for that.
+    /// nor a copy or rewind that has begun, which is useless if incomplete. A server that runs is not stopped for that.
     pub(super) fn leaves_alone(&self, observed: &Observation) -> bool {
         let is_asked = self.requests.finishing || self.reinit.is_pending;
         let is_half_done = self.ledger.doing.is_some() && !matches!(self.process(observed), Process::Up(_));
         observed.state.pause.is_on() && !is_asked && !is_half_done
     }
 
-    /// Looks again at data that was given up, once an operator has repaired it in a pause: its standby streams.
+    /// Rechecks data that was given up, once an operator has repaired it in a pause: its standby streams.
     pub(super) fn note_repair(&mut self, observed: &Observation) {
         let streams = observed.probe().is_some_and(|probe| probe.is_streaming());
         let is_given_up = matches!(self.data.data, Data::Broken(_)) && self.ledger.doing.is_none();

@@ -64,7 +64,8 @@ impl Core {
             request.deadline = None;
         } else if request.deadline.take_if(|at| observed.now >= *at).is_some() {
             self.actions.warn(format!(
-                "PgBouncer of {} has not paused within {PAUSE_WAIT_MS} ms; its open transactions may be terminated",
+                "PgBouncer of {} has not paused within {PAUSE_WAIT_MS} ms; its open transactions may be \
+                 terminated",
                 late.join(", ")
             ));
         }

@@ -47,8 +47,8 @@ impl Postmaster {
         self.streamed_in = None;
     }
 
-    /// Takes in the newest probe.
-    pub(super) fn look(&mut self, observed: &Observation, stall: &Stall, data: &mut DataDirStatus) {
+    /// Records the newest probe.
+    pub(super) fn update(&mut self, observed: &Observation, stall: &Stall, data: &mut DataDirStatus) {
         let Some(probe) = observed.guard.postmaster.and(observed.probe()) else {
             return;
         };
@@ -64,7 +64,8 @@ impl Postmaster {
         if !probe.in_recovery {
             return;
         }
-        let (state, now) = (&observed.state, observed.now);
+        let state = &observed.state;
+        let now = observed.now;
         // A standby that has replayed beyond a fork requests its old timeline again and again, and is shown as streaming during each
         // round trip.
         let is_past =

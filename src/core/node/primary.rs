@@ -108,8 +108,8 @@ impl PrimaryWatch {
         self.found = Some((primary, found, now));
     }
 
-    /// Takes in what is agreed and reported; returns the primary to connect to, if that is due.
-    pub(super) fn look(&mut self, observed: &Observation) -> Option<Primary> {
+    /// Records what is agreed and reported; returns the primary to connect to, if that is due.
+    pub(super) fn update(&mut self, observed: &Observation) -> Option<Primary> {
         let now = observed.now;
         if self.epoch_since.0 != observed.state.epoch {
             self.epoch_since = (observed.state.epoch, now);
@@ -134,7 +134,7 @@ impl PrimaryWatch {
             self.late_at = Some(now.plus(LATE_MS - age_ms));
             return None;
         }
-        // A result older than the primary's newest report says nothing any more.
+        // A result older than the primary's newest report is stale.
         let holds = |at: Moment| now.since(at) < HOLDS_MS.min(age_ms);
         let known = self.found.as_ref();
         let known = known.filter(|(of, _, at)| *of == primary && holds(*at));
@@ -160,7 +160,7 @@ impl PrimaryWatch {
         };
         let is_requested = self.is_report_requested(observed.now);
         // The primary's reports arrive here too, unless this member has no port or the two nodes cannot reach each other. A
-        // leader that requests a report may not have heard of the primary: then only its own knowledge counts.
+        // leader that requests a report may have no report from the primary: then only its own knowledge counts.
         let relayed_ms = match observed.holder_report() {
             Some((_, age_ms, _)) => age_ms,
             None if is_requested => LATE_MS,

@@ -26,8 +26,8 @@ use crate::postgres::{InForce, Probe};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Time before a setting is restored again, ms; that may be in vain, for example if it is set on the command line.
-const AGAIN_MS: u64 = 10_000;
+/// Time before a setting is restored again, ms; that may have no effect, for example if it is set on the command line.
+const RETRY_MS: u64 = 10_000;
 
 /// Why commits may have been acknowledged that no standby has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ enum UnreplicatedCause {
 /// Result of the comparison.
 #[derive(Debug, Default)]
 pub(super) struct ReadBack {
-    /// When PostgreSQL's settings were last written: an older probe says nothing about them.
+    /// When PostgreSQL's settings were last written: an older probe does not reflect them.
     written_at: Moment,
     /// The agreed quorums, and since when.
     quorums: ((u64, usize), Moment),
@@ -51,7 +51,7 @@ pub(super) struct ReadBack {
     is_unchecked: bool,
     alone: Option<UnreplicatedCause>,
     impostors: Impostors,
-    again_at: Moment,
+    retry_at: Moment,
     /// A problem that is reported but not corrected.
     lasting: Option<String>,
 }
@@ -117,8 +117,8 @@ impl ReadBack {
         (self.alone.is_some() || self.is_unchecked) && !is_recorded(observed)
     }
 
-    /// Takes in the agreed state, before the newest probe is compared with it.
-    pub(super) fn look(&mut self, observed: &Observation) {
+    /// Records the agreed state, before the newest probe is compared with it.
+    pub(super) fn update(&mut self, observed: &Observation) {
         let sync = &observed.state.sync;
         let quorums = (sync.serial, sync.quorums.len());
         if self.quorums.0 != quorums {
@@ -166,7 +166,7 @@ impl ReadBack {
                     .iter()
                     .map(|name| Finding::NeedsOperator(impostors::warning(name))),
             );
-            found.extend(self.look_for_lone_commits(observed, &probe.in_force));
+            found.extend(self.find_unreplicated_commits(observed, &probe.in_force));
         }
         if expected.has_promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
             found.push(Finding::PromiseVoid);
@@ -176,8 +176,8 @@ impl ReadBack {
             .filter(|_| found.is_empty())
             .map(|written| differences(observed, probe, written))
             .unwrap_or_default();
-        if !differences.is_empty() && observed.now >= self.again_at {
-            self.again_at = observed.now.plus(AGAIN_MS);
+        if !differences.is_empty() && observed.now >= self.retry_at {
+            self.retry_at = observed.now.plus(RETRY_MS);
             found.push(Finding::Changed(differences.join(" and ")));
         }
         let lasting = unsafe_writes(observed, &probe.in_force);
@@ -188,7 +188,7 @@ impl ReadBack {
         found
     }
 
-    fn look_for_lone_commits(&mut self, observed: &Observation, found: &InForce) -> Option<Finding> {
+    fn find_unreplicated_commits(&mut self, observed: &Observation, found: &InForce) -> Option<Finding> {
         let recorded = is_recorded(observed);
         let why = if !recorded && !sync::is_agreed(&found.names, &observed.state.sync, &observed.config.name)
         {
@@ -219,7 +219,7 @@ fn is_recorded(observed: &Observation) -> bool {
     !sync.is_on() || sync.quorums.iter().any(is_only)
 }
 
-/// Whether sessions do not wait although this cluster's configuration does not say so.
+/// Whether sessions do not wait although this cluster's configuration does not allow that.
 fn is_weak(observed: &Observation, commits: &str) -> bool {
     let asked = observed.effective.parameters.get("synchronous_commit");
     !waits_for_standbys(commits) && asked.is_none_or(|asked| waits_for_standbys(asked))
@@ -227,7 +227,8 @@ fn is_weak(observed: &Observation, commits: &str) -> bool {
 
 /// Names of the settings that differ from the written ones. During a pause a standby is left to its operators.
 fn differences(observed: &Observation, probe: &Probe, written: &DesiredConfig) -> Vec<&'static str> {
-    let (found, paused) = (&probe.in_force, observed.state.pause.is_on());
+    let found = &probe.in_force;
+    let paused = observed.state.pause.is_on();
     let names = written.names.as_ref().is_some_and(|names| *names != found.names);
     let commits = written.names.is_some() && is_weak(observed, &found.commits);
     let streams = probe.in_recovery && !paused && found.conninfo != observed.server.conninfo;
@@ -261,8 +262,8 @@ fn unsafe_writes(observed: &Observation, found: &InForce) -> Option<String> {
         .collect();
     (!off.is_empty()).then(|| {
         format!(
-            "{} is off: a power failure can corrupt this data directory. Hint: use ALTER SYSTEM RESET to restore the configured \
-             value",
+            "{} is off: a power failure can corrupt this data directory. Hint: use ALTER SYSTEM RESET \
+             to restore the configured value",
             off.join(" and ")
         )
     })

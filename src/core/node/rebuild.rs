@@ -24,7 +24,7 @@ impl Core {
 
     /// Ends a rebuild when the cluster has agreed on the new copy, or this node no longer leads.
     pub(super) fn watch_rebuild(&mut self, observed: &Observation) {
-        // While the log is replayed, the state may show an earlier system identifier.
+        // While the Raft log is replayed, the state may show an earlier system identifier.
         if !self.caught_up {
             return;
         }
@@ -52,12 +52,14 @@ impl Core {
 
     /// The warning of a standby leader that can never follow the other cluster's primary.
     pub(super) fn divergence_warning(&self, observed: &Observation) -> Option<String> {
-        let (remote, expected) = (observed.chosen_remote()?, self.expected_system_id(observed));
+        let remote = observed.chosen_remote()?;
+        let expected = self.expected_system_id(observed);
         if let Some(expected) = expected.filter(|expected| *expected != remote.system_id) {
             return Some(format!(
-                "this standby cluster receives no WAL: upstream server {} (PostgreSQL {}) has system identifier {}, expected \
-                 {expected}. Hint: after an upgrade or rollback of the upstream cluster, `matriarch reinit {} {}` rebuilds all \
-                 members from it; otherwise correct standby_cluster.host",
+                "this standby cluster receives no WAL: upstream server {} (PostgreSQL {}) has system \
+                 identifier {}, expected {expected}. Hint: after an upgrade or rollback of the upstream \
+                 cluster, `matriarch reinit {} {}` rebuilds all members from it; otherwise correct \
+                 standby_cluster.host",
                 remote.endpoint, remote.major, remote.system_id, observed.config.scope, observed.config.name
             ));
         }
@@ -71,8 +73,8 @@ impl Core {
                 "automatically"
             };
             return Some(format!(
-                "this standby cluster has WAL that a failover of the upstream cluster discarded: {why}. Hint: that WAL was never \
-                 acknowledged, so the cluster is rewound {when}"
+                "this standby cluster has WAL that a failover of the upstream cluster discarded: {why}. \
+                 Hint: that WAL was never acknowledged, so the cluster is rewound {when}"
             ));
         }
         let whose = match observed.state.handover.role {
@@ -80,8 +82,9 @@ impl Core {
             _ => "this cluster acknowledged before its demotion",
         };
         Some(format!(
-            "this standby cluster has diverged and receives no WAL: {why}. It may have the only copy of commits that {whose}. Hint: \
-             save the rows that you need; then `matriarch reinit {} {}` rebuilds it from the upstream cluster",
+            "this standby cluster has diverged and receives no WAL: {why}. It may have the only copy of \
+             commits that {whose}. Hint: save the rows that you need; then `matriarch reinit {} {}` \
+             rebuilds it from the upstream cluster",
             observed.config.scope, observed.config.name
         ))
     }
@@ -208,8 +211,9 @@ pub(super) fn why_no_rebuild(observed: &Observation) -> Option<String> {
     // pgBackRest keeps the archives of two database clusters apart by itself.
     if commands.any(|command| !command.is_empty() && !command.contains("pgbackrest")) {
         return Some(format!(
-            "the upstream cluster has another system identifier, and {RESTORE_COMMAND} could restore timelines of the former one. \
-             Hint: remove it for the rebuild; afterwards set it to the new WAL archive"
+            "the upstream cluster has another system identifier, and {RESTORE_COMMAND} could restore \
+             timelines of the former one. Hint: remove it for the rebuild; afterwards set it to the new \
+             WAL archive"
         ));
     }
     let members = observed.state.members.iter();
@@ -218,11 +222,12 @@ pub(super) fn why_no_rebuild(observed: &Observation) -> Option<String> {
     with_data.find_map(|(name, _)| match has_binaries(observed, name, major) {
         Some(true) => None,
         Some(false) => Some(format!(
-            "the upstream cluster runs PostgreSQL {major}, whose binaries are missing on {name}. Hint: install PostgreSQL {major} on \
-             every member"
+            "the upstream cluster runs PostgreSQL {major}, whose binaries are missing on {name}. Hint: \
+             install PostgreSQL {major} on every member"
         )),
         None => Some(format!(
-            "could not determine whether PostgreSQL {major} is installed on {name}. Hint: start or remove that member, and try again"
+            "could not determine whether PostgreSQL {major} is installed on {name}. Hint: start or \
+             remove that member, and try again"
         )),
     })
 }

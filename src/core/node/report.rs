@@ -150,8 +150,9 @@ impl Core {
             .promise
             .filter(|promise| Some(promise.epoch) == observed.state.primacy.fencing())?;
         Some(format!(
-            "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start the former primary. Do not \
-         restart this member before there is a primary: the commits after the damage could then be lost unnoticed",
+            "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start \
+             the former primary. Do not restart this member before there is a primary: the commits after \
+             the damage could then be lost unnoticed",
             promise.damaged_until?, promise.end.lsn
         ))
     }
@@ -181,13 +182,13 @@ impl Core {
 
     /// PostgreSQL's own message about its failed start, while it is down.
     fn why_not_started<'a>(&self, observed: &'a Observation) -> Option<&'a String> {
-        let words = observed.server.why_not_started.as_ref();
-        words.filter(|_| self.process(observed) == Process::Down)
+        let message = observed.server.why_not_started.as_ref();
+        message.filter(|_| self.process(observed) == Process::Down)
     }
 
     fn with_start_error(&self, observed: &Observation, why: String) -> String {
         match self.why_not_started(observed) {
-            Some(words) if !why.contains(words) => format!("{why}; PostgreSQL reported: {words}"),
+            Some(message) if !why.contains(message) => format!("{why}; PostgreSQL reported: {message}"),
             _ => why,
         }
     }
@@ -266,7 +267,8 @@ impl Core {
 
     fn offer(&self, observed: &Observation) -> Option<BootstrapOffer> {
         let config = &observed.config;
-        let (existing, end) = (self.data.system_id(), self.adopted_wal_end(observed));
+        let existing = self.data.system_id();
+        let end = self.adopted_wal_end(observed);
         // Existing data may be used without permission; creating a new database needs it.
         let allowed = config.bootstrap.allow || existing.is_some();
         let ready = observed.state.system_id.is_none()
@@ -327,14 +329,14 @@ impl Core {
     /// The running operation, else the present problem.
     fn activity(&self, observed: &Observation) -> Option<String> {
         let Some(operation) = self.operations.main() else {
-            let words = || {
+            let message = || {
                 self.why_not_started(observed)
                     .map(|why| format!("PostgreSQL did not start: {why}"))
             };
             let trouble = self.divergence().or_else(|| self.server.trouble.clone());
             return trouble
                 .map(|why| self.with_start_error(observed, why))
-                .or_else(words)
+                .or_else(message)
                 .or_else(|| self.read_back.lasting().cloned())
                 .or_else(|| locked_out(observed));
         };

@@ -24,7 +24,7 @@ pub(super) struct Requests {
     scheduled: Option<Scheduled>,
     /// The last rolling restart that has restarted this member, and how far that is.
     pub(super) rolling: Option<(Revision, MemberProgress)>,
-    /// The revision at which that restart was ordered.
+    /// The revision at which that restart was requested.
     pub(super) rolling_since: Revision,
     /// Whether the daemon stops in order to be started from the installed binary.
     pub(super) replaces_binary: bool,
@@ -50,11 +50,11 @@ pub(super) struct PendingRestart {
 impl PendingRestart {
     /// A restart that begins now; `start_s`: time allowed for the start.
     pub(super) fn new(ticket: Option<u64>, timeout_s: Option<u64>, start_s: u64, now: Moment) -> Self {
-        let patience_ms = start_s.saturating_mul(1_000).saturating_add(BEFORE_START_MS);
+        let timeout_ms = start_s.saturating_mul(1_000).saturating_add(BEFORE_START_MS);
         Self {
             ticket,
             timeout_s,
-            until: now.plus(patience_ms),
+            until: now.plus(timeout_ms),
             ending: None,
             begun: false,
             only_start: false,

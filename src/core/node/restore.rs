@@ -29,10 +29,8 @@ impl Core {
 
     /// The duty while a restore moves this node's data.
     pub(super) fn restore_duty(&self, observed: &Observation) -> Option<Duty> {
-        let (required, is_moved) = (
-            data_move(&observed.state, &observed.config.name)?,
-            self.completed_move.is_some(),
-        );
+        let required = data_move(&observed.state, &observed.config.name)?;
+        let is_moved = self.completed_move.is_some();
         match required {
             DataMove::Install { .. } if is_moved => None,
             DataMove::Lend(_) if is_moved => Some(Duty::Wait(

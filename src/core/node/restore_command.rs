@@ -9,7 +9,9 @@ use crate::postgres::RestoreGate;
 impl Core {
     /// Turns a stalled standby to the archive, or back to its stream.
     pub(super) fn watch_archive_need(&mut self, observed: &Observation) {
-        let (epoch, probe, stall) = (observed.state.epoch, observed.probe(), &self.stall);
+        let epoch = observed.state.epoch;
+        let probe = observed.probe();
+        let stall = &self.stall;
         if observed.guard.postmaster.is_none()
             || probe.is_some_and(|probe| probe.is_streaming() || !probe.in_recovery || !probe.restores)
         {

@@ -161,7 +161,8 @@ impl SelfTester {
         let is_troubled = is_slow || attempts.detail.is_some();
         attempts.troubled_since = is_troubled.then(|| attempts.troubled_since.unwrap_or(begun));
         attempts.failed_since = has_failed.then(|| attempts.failed_since.unwrap_or(begun));
-        (attempts.ended_at, attempts.has_ended) = (now, true);
+        attempts.ended_at = now;
+        attempts.has_ended = true;
     }
 
     /// Whether this node must connect to the primary, and its last attempt has not succeeded. It then keeps its data as it is.
@@ -173,7 +174,7 @@ impl SelfTester {
     }
 
     /// Updates the results, and returns the checks to begin.
-    pub(super) fn look(
+    pub(super) fn update(
         &mut self,
         observed: &Observation,
         tablespaces: &[Tablespace],

@@ -68,7 +68,7 @@ impl PostmasterEnd {
         }
     }
 
-    /// Patroni's word for a server that ended so.
+    /// Patroni's state for a server that exited this way.
     pub(super) fn word(self, paused: bool) -> PostgresState {
         match self {
             // During a pause operators stop servers by hand.

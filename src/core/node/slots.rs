@@ -60,7 +60,7 @@ pub struct LogicalSlots {
     pub marked: Vec<String>,
     /// Slots that are permanent no longer and still exist: they are in use, or PostgreSQL drops them once the primary has none.
     pub lingering: Vec<String>,
-    /// Slots that PostgreSQL has synchronized and does no longer. It neither advances nor drops them, so they would keep WAL for ever.
+    /// Slots that PostgreSQL has synchronized and does no longer. It neither advances nor drops them, so they would keep WAL forever.
     pub stranded: Vec<String>,
     /// Those that are not complete yet: the catalog rows of older transactions may be gone.
     pub since: BTreeMap<String, u32>,
@@ -109,8 +109,8 @@ impl SlotKeeper {
         self.known = None;
     }
 
-    /// Takes in which members are heard, and which postmaster runs.
-    pub(super) fn look(&mut self, observed: &Observation) {
+    /// Records which members are reachable, and which postmaster runs.
+    pub(super) fn update(&mut self, observed: &Observation) {
         let ages = observed
             .answer
             .digest
@@ -130,7 +130,8 @@ impl SlotKeeper {
 
     /// The members whose slots belong on this node.
     pub(super) fn needed(&self, observed: &Observation, is_primary: bool) -> Slots {
-        let (me, now) = (&observed.config.name, observed.now);
+        let me = &observed.config.name;
+        let now = observed.now;
         let mut slots = slots(
             me,
             is_primary,
@@ -420,7 +421,7 @@ fn is_direct(observed: &Observation) -> bool {
     tags.replicatefrom.is_none() && !tags.nostream && !observed.state.primacy.is_standby()
 }
 
-/// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
+/// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and continues
 /// while it has copies, because nothing else advances or drops them.
 pub(super) fn synchronization(observed: &Observation) -> Option<bool> {
     if !is_direct(observed) {
@@ -448,7 +449,7 @@ fn primary_until(observed: &Observation, ledger: &LedgerRecord) -> Option<Lsn> {
 /// The permanent slots that belong on this server: on a standby only where it may be promoted, and not the one that it uses itself.
 fn permanent(observed: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let me = &observed.config.name;
-    // Nobody uses the slots of a standby cluster, and nothing would ever advance them.
+    // No consumer uses the slots of a standby cluster, and nothing would ever advance them.
     if observed.state.primacy.is_standby() || !is_primary && !may_lead(observed) {
         return BTreeMap::new();
     }

@@ -56,13 +56,11 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// Takes in the newest probe, and whether this node fails to connect to the primary.
-    pub(super) fn look(&mut self, observed: &Observation, lacks_link: bool) {
-        let (of, now, probe) = (
-            (observed.guard.postmaster, observed.state.epoch),
-            observed.now,
-            observed.probe(),
-        );
+    /// Records the newest probe, and whether this node fails to connect to the primary.
+    pub(super) fn update(&mut self, observed: &Observation, lacks_link: bool) {
+        let of = (observed.guard.postmaster, observed.state.epoch);
+        let now = observed.now;
+        let probe = observed.probe();
         let (received, replayed) = probe.map_or((None, None), |probe| (probe.received, probe.replayed));
         if std::mem::replace(&mut self.of, of) != of
             || of.0.is_none()
@@ -210,7 +208,7 @@ impl Core {
                 .is_some_and(|(primary, ..)| is_sound(&primary.report) && is_admitted(&primary.report))
     }
 
-    /// Why this standby would wait for ever. A removed segment never comes back, so an outdated report only makes it wait longer.
+    /// Why this standby would wait forever. A removed segment never comes back, so an outdated report only makes it wait longer.
     fn why_stranded(&self, observed: &Observation) -> Option<String> {
         let probe = self.stalled_probe(observed)?;
         let has = probe.received.max(probe.replayed)?;

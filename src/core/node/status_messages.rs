@@ -21,7 +21,7 @@ pub(super) struct Lines {
 
 impl Lines {
     /// The messages that have become true; `status`: what this node does while it has no action to take.
-    pub(super) fn look(&mut self, observed: &Observation, status: Option<String>) -> Vec<String> {
+    pub(super) fn update(&mut self, observed: &Observation, status: Option<String>) -> Vec<String> {
         let mut lines = Vec::new();
         let me = &observed.config.name;
         if let Some((holder, _)) = observed.state.primacy.held()

@@ -112,7 +112,10 @@ impl TargetStatus {
             }
             (TargetOutcome::Stranded, _) => {
                 self.fail(
-                    transient!("replication to the upgrade's target instance cannot continue; rebuilding that instance"),
+                    transient!(
+                        "replication to the upgrade's target instance cannot continue; rebuilding that \
+                         instance"
+                    ),
                     true,
                     now,
                 );
@@ -257,7 +260,8 @@ impl Core {
         } else if matches!(duty, TargetDuty::Follow(..)) {
             status.stranded_at.get_or_insert(observed.now.plus(NO_STREAM_MS));
         }
-        let (upgrade, settings) = (observed.state.upgrade().cloned(), observed.settings.clone());
+        let upgrade = observed.state.upgrade().cloned();
+        let settings = observed.settings.clone();
         let primary = observed
             .state
             .primacy

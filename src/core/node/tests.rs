@@ -1,6 +1,6 @@
 //! Text scenarios: what a node does after each step.
 //!
-//! A script describes the cluster in the words of `decide/script.rs`, and this node's machine with `server`, `lease`, `data`
+//! A script describes the cluster in the syntax of `decide/script.rs`, and this node's machine with `server`, `lease`, `data`
 //! and `group`. `step` has the core take a step; the lines that begin with `|` are the recorded actions. Operations end with
 //! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test node::core` records them; review the diff.
 
@@ -85,9 +85,12 @@ impl Fixture {
             vip: VipStatus::No,
             monitoring: Default::default(),
         };
-        let mut ledger = LedgerRecord::default();
-        (ledger.used, ledger.system_id) = (Epoch(1), Some(7));
-        ledger.incarnation = Some(Incarnation(2));
+        let ledger = LedgerRecord {
+            used: Epoch(1),
+            system_id: Some(7),
+            incarnation: Some(Incarnation(2)),
+            ..LedgerRecord::default()
+        };
         Self {
             core: Core::new(5, ledger.clone(), None, &observed),
             cluster,
@@ -118,12 +121,13 @@ impl Fixture {
                 _ => panic!("daemon: {key}"),
             }
         }
-        self.look();
+        self.update();
         self.core = Core::new(6, self.ledger.clone(), running, &self.observed);
     }
 
-    fn look(&mut self) {
-        let (cluster, observed) = (&self.cluster, &mut self.observed);
+    fn update(&mut self) {
+        let cluster = &self.cluster;
+        let observed = &mut self.observed;
         if *observed.settings != cluster.settings {
             observed.settings = Arc::new(cluster.settings.clone());
             let section = observed.config.postgresql.as_ref().unwrap();
@@ -137,7 +141,8 @@ impl Fixture {
             age_ms: cluster.now.since(heard.at),
         });
         observed.answer.digest = Arc::new(reports.collect());
-        (observed.answer.at, observed.answer.revision) = (cluster.now, cluster.state.revision);
+        observed.answer.at = cluster.now;
+        observed.answer.revision = cluster.state.revision;
         if self.is_unanswered {
             observed.answer = LeaderAnswer::default();
         }
@@ -146,7 +151,7 @@ impl Fixture {
     }
 
     fn step(&mut self, event: Event) -> String {
-        self.look();
+        self.update();
         let before = self.core.published.report.clone();
         let mut events = vec![event];
         let mut text = String::new();
@@ -215,7 +220,8 @@ impl Fixture {
 
     /// Takes a step every 200 ms for so many seconds while all members report, and returns what changes, with its time.
     fn run(&mut self, seconds: u64) -> String {
-        let (mut text, mut duty) = (String::new(), format!("owes {:?}", self.core.duty));
+        let mut text = String::new();
+        let mut duty = format!("owes {:?}", self.core.duty);
         for step in 1..=5 * seconds {
             self.cluster.now = self.cluster.now.plus(200);
             self.cluster
@@ -431,15 +437,18 @@ impl Fixture {
     }
 
     fn server(&mut self, key: &str, value: &str) {
-        let (guard, probed) = (&mut self.observed.guard, &mut self.observed.probed);
+        let guard = &mut self.observed.guard;
+        let probed = &mut self.observed.probed;
         match key {
             "down" => {
-                (guard.postmaster, guard.clean) = (None, true);
+                guard.postmaster = None;
+                guard.clean = true;
                 *probed = Probed::default();
             }
             "ending" => (guard.postmaster, guard.clean) = (None, false),
             "starting" => {
-                (guard.postmaster, guard.clean) = (Some(number(value) as i32), false);
+                guard.postmaster = Some(number(value) as i32);
+                guard.clean = false;
                 *probed = Probed::default();
             }
             "replica" | "primary" => {
@@ -448,7 +457,8 @@ impl Fixture {
                 } else {
                     number(value) as i32
                 };
-                (guard.postmaster, guard.clean) = (Some(pid), false);
+                guard.postmaster = Some(pid);
+                guard.clean = false;
                 let standby = key == "replica";
                 probed.postmaster = Some(pid);
                 probed.probe = Some(Arc::new(Probe {
@@ -477,7 +487,8 @@ impl Fixture {
             "stopping" => probed.status = Some(ServerStatus::Stopping),
             "silent" => {
                 let since = Moment(self.cluster.now.0 - number(value));
-                (probed.failing_since, probed.hanging_since) = (Some(since), Some(since));
+                probed.failing_since = Some(since);
+                probed.hanging_since = Some(since);
             }
             _ => {
                 let probe = Arc::make_mut(probed.probe.as_mut().unwrap());

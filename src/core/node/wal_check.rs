@@ -53,7 +53,7 @@ impl WalWatch {
         }
     }
 
-    /// Takes in the position of a primary on this node.
+    /// Records the position of a primary on this node.
     pub(super) fn note_location(&mut self, observed: &Observation) {
         if let Some(probe) = observed.guard.postmaster.and(observed.probe())
             && !probe.in_recovery
@@ -62,14 +62,15 @@ impl WalWatch {
         }
     }
 
-    /// Takes in the primary's newest report; returns whether `own` is certainly beyond the end of its WAL.
+    /// Records the primary's newest report; returns whether `own` is certainly beyond the end of its WAL.
     fn is_ahead(&mut self, own: Option<WalEnd>, observed: &Observation) -> bool {
         let before = self.ahead.take();
         self.ahead = observed.holder_report().and_then(|(primary, _, epoch)| {
             let own = own
                 .filter(|own| Some(own.timeline) == observed.state.timeline())?
                 .lsn;
-            let (postgres, last) = (primary.report.postgres.as_ref()?, primary.report.sent_at);
+            let postgres = primary.report.postgres.as_ref()?;
+            let last = primary.report.sent_at;
             let counts = view::serves(&primary.report, epoch) && observed.state.is_confirmed();
             (counts && postgres.said_ms <= SAMPLE_MS && postgres.location? < own).then_some(())?;
             let before = before.filter(|before| before.own == own && before.last <= last);
@@ -101,7 +102,7 @@ impl Core {
         }
     }
 
-    /// Takes in the recorded status of this copy, and the progress of its replay.
+    /// Records the recorded status of this copy, and the progress of its replay.
     pub(super) fn watch_wal(&mut self, observed: &Observation) {
         let is_down = self.process(observed) == Process::Down;
         let was_away =
@@ -156,12 +157,13 @@ impl Core {
         let lost = self.wal_end(observed).filter(|end| *end < reached);
         if let Some(end) = lost.filter(|_| self.operations.is_idle()) {
             let why = format!(
-                "it has lost WAL: the WAL ends at {} on timeline {}, but previously reached {} on timeline {}",
+                "it has lost WAL: the WAL ends at {} on timeline {}, but previously reached {} on \
+                 timeline {}",
                 end.lsn, end.timeline, reached.lsn, reached.timeline
             );
             self.actions.error(format!(
-                "cannot start PostgreSQL on this data directory: {why}. Hint: check whether an old snapshot was restored or the \
-                 disk is damaged"
+                "cannot start PostgreSQL on this data directory: {why}. Hint: check whether an old \
+                 snapshot was restored or the disk is damaged"
             ));
             self.data.data = Data::Broken(why);
             self.replication.promise = None;
@@ -301,7 +303,8 @@ impl Core {
 
     /// The recorded status of this copy.
     pub(super) fn wal_status(&self, observed: &Observation) -> Option<WalStatus> {
-        let (name, ledger) = (&observed.config.name, &self.ledger);
+        let name = &observed.config.name;
+        let ledger = &self.ledger;
         // The new incarnation of data that was found may not be registered yet.
         let inherited = observed
             .state

@@ -172,7 +172,7 @@ pub fn describe(procedure: &Procedure) -> String {
     }
 }
 
-/// Advances the running procedures. `began` says when this node learned of each phase, by its first revision. Returns one change,
+/// Advances the running procedures. `began` records when this node learned of each phase, by its first revision. Returns one change,
 /// if any is due, and what the other phases are waiting for.
 pub fn plan(
     view: &View<'_>,
@@ -230,7 +230,8 @@ pub fn cancel(view: &View<'_>, id: Revision) -> Result<Proposal, Refusal> {
         .is_some_and(|switchover| switchover.asked == id)
     {
         return Err(refusal!(
-            "the switchover has begun and cannot be canceled. Hint: if it makes no progress, check the primary's disk and PostgreSQL log"
+            "the switchover has begun and cannot be canceled. Hint: if it makes no progress, check the \
+             primary's disk and PostgreSQL log"
         ));
     }
     let procedure = view.state.procedures.iter().find(|procedure| procedure.id == id);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The document of `GET /procedures`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Procedures {
-    /// The revision that the answering node has applied. A document older than a request says nothing about that request.
+    /// The revision that the answering node has applied. A document older than a request does not reflect that request.
     pub revision: Revision,
     /// The running and the most recent procedures, and a pending switchover, by ascending id.
     pub procedures: Vec<ProcedureStatus>,

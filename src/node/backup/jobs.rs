@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(10);
 const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The time that a standby gets to stop for a restore in place.
-const LEND: Duration = Duration::from_secs(120);
+const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 type Progress = watch::Sender<MemberProgress>;
 
@@ -45,8 +45,8 @@ pub(super) async fn run(
     };
     while let Err(why) = attempt(id, &job, repository.clone(), &input, &progress).await {
         let is_repeated = match &job {
-            Job::Copy(order) => matches!(
-                repository.copy(order.id, &order.plan).kept(order.attempt).await,
+            Job::Copy(spec) => matches!(
+                repository.copy(spec.id, &spec.plan).kept(spec.attempt).await,
                 Ok(Some(_))
             ),
             _ => false,
@@ -63,7 +63,9 @@ pub(super) async fn run(
         sleep(RETRY).await;
     }
     progress.send_modify(|progress| {
-        (progress.is_done, progress.error, progress.activity) = (true, None, String::new())
+        progress.is_done = true;
+        progress.error = None;
+        progress.activity = String::new();
     });
 }
 
@@ -116,7 +118,7 @@ async fn attempt(
                 .await?;
             if let Some((plan, timeline)) = in_place {
                 let catalog = repository.catalog(&stanza, *timeline).await?;
-                require_one_timeline(&repository, (&stanza, &catalog), plan, input).await?;
+                require_one_timeline(&repository, &stanza, &catalog, plan, input).await?;
                 let backup = catalog.choose(&plan.target)?;
                 if catalog.has_gap_after(backup) {
                     repository.locate(&stanza, &catalog, backup, &plan.target).await?;
@@ -128,37 +130,35 @@ async fn attempt(
             }
             progress.send_modify(|progress| progress.position = Some(position));
         }
-        Job::Copy(order) => {
-            let copy = repository.copy(order.id, &order.plan);
-            return match copy.kept(order.attempt).await? {
+        Job::Copy(spec) => {
+            let copy = repository.copy(spec.id, &spec.plan);
+            return match copy.kept(spec.attempt).await? {
                 Some(kept) => {
                     copy.with_server(transient!("the copy is incomplete"), |_| {
                         serve(&copy, kept, progress)
                     })
                     .await
                 }
-                None => Box::pin(restore(&repository, &copy, order, input, progress)).await,
+                None => Box::pin(restore(&repository, &copy, spec, input, progress)).await,
             };
         }
-        Job::Seal(order, keep) => {
+        Job::Seal(spec, keep) => {
             // After the cutover, only the repository has the current data.
-            if order.plan.mode == RestoreMode::InPlace {
-                let (stanza, timeline) = (
-                    input.stanza(&repository).await?,
-                    input.state.timeline().unwrap_or_default(),
-                );
+            if spec.plan.mode == RestoreMode::InPlace {
+                let stanza = input.stanza(&repository).await?;
+                let timeline = input.state.timeline().unwrap_or_default();
                 repository
                     .clone()
                     .urgent()
                     .require_readable(&repository.catalog(&stanza, timeline).await?)
                     .await?;
             }
-            let copy = repository.copy(order.id, &order.plan);
-            copy.kept(order.attempt)
+            let copy = repository.copy(spec.id, &spec.plan);
+            copy.kept(spec.attempt)
                 .await?
                 .ok_or_else(|| transient!("the copy is incomplete"))?;
             repository
-                .copy(*keep, &order.plan)
+                .copy(*keep, &spec.plan)
                 .on_disk(CopyDir::remove)
                 .await?;
             sleep(SPACE_INTERVAL).await;
@@ -178,31 +178,32 @@ async fn attempt(
 async fn restore(
     repository: &Repository,
     copy: &BackupCopy,
-    order: &CopyOrder,
+    spec: &CopyOrder,
     input: &Input,
     progress: &Progress,
 ) -> Result<(), Failure> {
-    let (mode, began) = (order.plan.mode, clock::now());
+    let mode = spec.plan.mode;
+    let began = clock::now();
     let step = |text: &str| progress.send_modify(|progress| text.clone_into(&mut progress.activity));
     let work = async {
-        let is_same = order.kept_by.is_some() && order.kept_by == input.report.info.incarnation;
+        let is_same = spec.kept_by.is_some() && spec.kept_by == input.report.info.incarnation;
         let is_intact = move |dir: &CopyDir| {
             Ok(mode == RestoreMode::Cluster && dir.is_kept()? && (is_same || dir.is_apart()?))
         };
-        let mut order = order.clone();
-        let (backup, end, unreached) = match order.plan.target {
+        let mut spec = spec.clone();
+        let (backup, end, unreached) = match spec.plan.target {
             RecoveryTarget::End(end) if copy.on_disk(is_intact).await? => (
                 String::new(),
                 end,
                 permanent!("the recovery of the former data directory ended before {end}"),
             ),
-            _ => restore_files(repository, copy, &mut order, input, step).await?,
+            _ => restore_files(repository, copy, &mut spec, input, step).await?,
         };
-        let order = &order;
-        copy.configure(order, &input.effective.parameters).await?;
+        let spec = &spec;
+        copy.configure(spec, &input.effective.parameters).await?;
         step("replaying WAL");
         let recovered = |last_commit| async {
-            let fork = copy.settle(order).await?;
+            let fork = copy.settle(spec).await?;
             if fork.switch < end {
                 return Err(unreached.clone());
             }
@@ -226,7 +227,7 @@ async fn restore(
     };
     let watch_space = async {
         // In place there is no other server on these disks. A rollback must remain possible on a full one.
-        while progress.latest().copy.is_none() && mode != RestoreMode::InPlace && order.kept_by.is_none() {
+        while progress.latest().copy.is_none() && mode != RestoreMode::InPlace && spec.kept_by.is_none() {
             require_space(copy, 0).await?;
             sleep(SPACE_INTERVAL).await;
         }
@@ -238,25 +239,26 @@ async fn restore(
     }
 }
 
-/// Restores the files of a copy, and replaces a time in its order by a position. Returns the label of the backup,
+/// Restores the files of a copy, and replaces a time in its `spec` by a position. Returns the label of the backup,
 /// the position that recovery must reach, and the error if it does not.
 async fn restore_files(
     repository: &Repository,
     copy: &BackupCopy,
-    order: &mut CopyOrder,
+    spec: &mut CopyOrder,
     input: &Input,
     step: impl Fn(&str),
 ) -> Result<(String, Lsn, Failure), Failure> {
-    let (mode, target) = (order.plan.mode, &order.plan.target.clone());
+    let mode = spec.plan.mode;
+    let target = &spec.plan.target.clone();
     // A node that cannot read the repository learns nothing about the backup.
     let stanza = input.stanza(repository).await.map_err(Failure::transient)?;
-    let mut catalog = repository.catalog(&stanza, order.attempt.source).await?;
-    require_one_timeline(repository, (&stanza, &catalog), &order.plan, input).await?;
+    let mut catalog = repository.catalog(&stanza, spec.attempt.source).await?;
+    require_one_timeline(repository, &stanza, &catalog, &spec.plan, input).await?;
     let mut backup = match catalog.choose(target) {
         Err(why) if catalog.backups.is_empty() => return Err(Failure::transient(why)),
         chosen => chosen?.clone(),
     };
-    order.plan.target = repository.locate(&stanza, &catalog, &backup, target).await?;
+    spec.plan.target = repository.locate(&stanza, &catalog, &backup, target).await?;
     match mode {
         RestoreMode::InPlace => {
             step("stopping the standby");
@@ -266,9 +268,11 @@ async fn restore_files(
                 }
                 Ok::<_, Failure>(())
             };
-            tokio::time::timeout(LEND, lent).await.map_err(|_| {
-                transient!("the standby has not given up its data directory. Hint: see its log")
-            })??;
+            tokio::time::timeout(STANDBY_STOP_TIMEOUT, lent)
+                .await
+                .map_err(|_| {
+                    transient!("the standby has not given up its data directory. Hint: see its log")
+                })??;
         }
         _ if mode.replaces_data() && copy.on_disk(CopyDir::has_data).await? => {}
         _ => {
@@ -298,7 +302,7 @@ async fn restore_files(
         match copy.restore(&backup.label, mode).await {
             Ok(()) => break,
             Err(why) if mode == RestoreMode::Test => return Err(why),
-            Err(why) => backup = catalog.instead_of(&backup, &order.plan.target, why)?,
+            Err(why) => backup = catalog.instead_of(&backup, &spec.plan.target, why)?,
         }
     }
     let end = match target {
@@ -313,13 +317,15 @@ async fn restore_files(
 /// The cluster's history does not show the restores from before it was created; the repository shows them, but only by its own clock.
 async fn require_one_timeline(
     repository: &Repository,
-    (stanza, catalog): (&Stanza, &Catalog),
+    stanza: &Stanza,
+    catalog: &Catalog,
     plan: &RestorePlan,
     input: &Input,
 ) -> Result<(), Failure> {
     match repository.abandoned_at(stanza, catalog, &plan.target).await? {
         Some(other) if plan.timeline.is_none() && Some(other) < input.state.first => Err(permanent!(
-            "at {}, the repository has timeline {other}, which a restore has given up. Hint: add --timeline {other} for its data, or --timeline {} for the history of this cluster",
+            "at {}, the repository has timeline {other}, which a restore has given up. Hint: add \
+             --timeline {other} for its data, or --timeline {} for the history of this cluster",
             plan.target,
             catalog.timeline
         )),
@@ -343,7 +349,9 @@ async fn require_space(copy: &BackupCopy, bytes: u64) -> Result<(), Failure> {
         let reserve = (usage.limit / 10).min(10 << 30);
         if usage.free() < bytes.saturating_add(reserve) {
             return Err(transient!(
-                "not enough space for {dir}: {} is free, but at least {} is required, including a reserve of {}. Hint: free disk space. For a test or side copy, set backup.copy_dir. To restore the cluster, --in-place overwrites a standby instead",
+                "not enough space for {dir}: {} is free, but at least {} is required, including a \
+                 reserve of {}. Hint: free disk space. For a test or side copy, set backup.copy_dir. To \
+                 restore the cluster, --in-place overwrites a standby instead",
                 size(usage.free()),
                 size(bytes.saturating_add(reserve)),
                 size(reserve)

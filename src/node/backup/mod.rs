@@ -65,40 +65,42 @@ impl BackupTask {
         }
     }
 
-    /// Passes on what the node loop has seen and reported, and starts and ends jobs.
+    /// Passes on what the node loop has observed and reported, and starts and ends jobs.
     pub(super) fn update(
         &mut self,
         ops: Option<&PostgresOps>,
-        seen: &Observation,
+        observed: &Observation,
         report: &Arc<Report>,
         generation: String,
     ) {
-        let (state, me) = (&seen.state, &seen.config.name);
-        // A state from before the last entries could order a copy that is already in production.
-        self.caught_up |=
-            seen.answer.at > matriarch_core::cluster::Moment(0) && state.revision >= seen.answer.revision;
+        let state = &observed.state;
+        let me = &observed.config.name;
+        // A state from before the last entries could request a copy that is already in production.
+        self.caught_up |= observed.answer.at > matriarch_core::cluster::Moment(0)
+            && state.revision >= observed.answer.revision;
         let wanted = state
             .running()
             .filter(|_| self.caught_up)
             .filter_map(|procedure| Some((procedure.id, duty::job(state, procedure, me, report.serves)?)));
         let wanted: BTreeMap<_, _> = wanted.collect();
         self.jobs.retain(|id, (job, ..)| wanted.get(id) == Some(job));
-        let Some(ops) = ops.filter(|_| backup_config(&seen.config).is_some() || !wanted.is_empty()) else {
-            self.survey.update(None, seen.now);
-            self.cleanup.update(None, seen.now);
+        let Some(ops) = ops.filter(|_| backup_config(&observed.config).is_some() || !wanted.is_empty())
+        else {
+            self.survey.update(None, observed.now);
+            self.cleanup.update(None, observed.now);
             return;
         };
-        let primary = seen.answer.digest.iter().find(|aged| aged.report.serves);
+        let primary = observed.answer.digest.iter().find(|aged| aged.report.serves);
         let next = Input {
             ops: ops.clone(),
-            config: seen.config.clone(),
-            effective: seen.effective.clone(),
+            config: observed.config.clone(),
+            effective: observed.effective.clone(),
             state: state.clone(),
             report: report.clone(),
             generation,
-            is_suspended: backup_config(&seen.config)
-                .is_some_and(|config| config.is_suspended(&seen.settings)),
-            is_running: seen
+            is_suspended: backup_config(&observed.config)
+                .is_some_and(|config| config.is_suspended(&observed.settings)),
+            is_running: observed
                 .probe()
                 .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == state.system_id),
             primary_repository: primary
@@ -131,8 +133,8 @@ impl BackupTask {
             });
         }
         let input = Some(Arc::new(next));
-        self.survey.update(input.clone(), seen.now);
-        self.cleanup.update(input, seen.now);
+        self.survey.update(input.clone(), observed.now);
+        self.cleanup.update(input, observed.now);
     }
 
     /// The progress of the jobs that are still current in this state.
@@ -156,14 +158,14 @@ impl BackupTask {
     }
 
     /// Answers `NodeRequest::ListBackups` or `NodeRequest::FindLosses` with a JSON array.
-    pub(super) fn answer(&self, order: NodeRequest) -> impl Future<Output = RequestResult> + use<> {
+    pub(super) fn answer(&self, request: NodeRequest) -> impl Future<Output = RequestResult> + use<> {
         let input = self.survey.input();
         async move {
             let listing = async {
                 let input = input.ok_or_else(not_configured)?;
                 let repository = input.repository()?;
                 let stanza = input.stanza(&repository).await?;
-                match order {
+                match request {
                     NodeRequest::FindLosses { since_us, min_rows } => {
                         serde_json::to_string(&input.find(&repository, &stanza, since_us, min_rows).await?)
                     }
@@ -194,7 +196,8 @@ fn backup_config(config: &Config) -> Option<&matriarch_core::config::BackupConfi
 
 fn not_configured() -> Failure {
     transient!(
-        "backups are not configured on this node. Hint: set backup.repository in every node file, and run `matriarch reload`"
+        "backups are not configured on this node. Hint: set backup.repository in every node file, and \
+         run `matriarch reload`"
     )
 }
 
@@ -237,14 +240,15 @@ impl Input {
     async fn stanza(&self, repository: &Repository) -> Result<Stanza, Failure> {
         repository.configure().await?;
         repository.check_version().await?;
-        let (config, state) = (repository.config(), &self.state);
+        let config = repository.config();
+        let state = &self.state;
         let name = config.identity();
         let primary = self
             .primary_repository
             .as_ref()
             .filter(|status| !self.report.serves && status.repository == name);
         let found = repository.stanza().await?;
-        let seen = found.as_ref().map(|stanza| {
+        let summary = found.as_ref().map(|stanza| {
             (
                 stanza.system_id,
                 stanza.backups.last().map(|(backup, _)| backup.stop_ms),
@@ -253,7 +257,7 @@ impl Input {
         let is_upgrade = match (
             stanza::judge(
                 &name,
-                seen,
+                summary,
                 state,
                 self.report.serves,
                 primary.map(|status| &**status),

@@ -134,12 +134,14 @@ impl Survey {
             command if command == repository.config().archive_command() => {}
             command if command == "(disabled)" => {
                 return Err(transient!(
-                    "archive_mode is off until PostgreSQL is restarted. Hint: run `matriarch restart --rolling --pending`"
+                    "archive_mode is off until PostgreSQL is restarted. Hint: run `matriarch restart \
+                     --rolling --pending`"
                 ));
             }
             _ => {
                 return Err(transient!(
-                    "PostgreSQL does not archive to the repository. Hint: remove archive_command and archive_library from the dynamic configuration and from ALTER SYSTEM"
+                    "PostgreSQL does not archive to the repository. Hint: remove archive_command and \
+                     archive_library from the dynamic configuration and from ALTER SYSTEM"
                 ));
             }
         }
@@ -155,10 +157,10 @@ impl Survey {
             Some(WalFile::Segment(of, Lsn(at))) if of == timeline => Lsn(at + catalog.segment),
             _ => Lsn(0),
         };
-        let seen = catalog.gap(archived.max(catalog.end()));
-        let gap =
-            std::mem::replace(&mut self.gap, seen.clone()).filter(|before| Some(before) == seen.as_ref());
-        self.is_pending = seen.is_some();
+        let current_gap = catalog.gap(archived.max(catalog.end()));
+        let gap = std::mem::replace(&mut self.gap, current_gap.clone())
+            .filter(|before| Some(before) == current_gap.as_ref());
+        self.is_pending = current_gap.is_some();
         if input.report.serves {
             let newest = catalog
                 .backups
@@ -199,9 +201,9 @@ impl Survey {
             has_gap,
             tablespaces: input.tablespaces().await?,
         };
-        let orders = input.ops.target.orders()?;
+        let requests = input.ops.target.requests()?;
         // A backup may have begun or ended while the catalog was being read.
-        if orders.state().latest().procedures != input.state.procedures {
+        if requests.state().latest().procedures != input.state.procedures {
             self.is_pending = true;
             return Ok(());
         }
@@ -229,7 +231,7 @@ impl Survey {
             Some((_, repeats, _)) => repeats + 1,
             None => 0,
         };
-        let result = orders.ask(ClusterRequest::Backup(request)).await;
+        let result = requests.ask(ClusterRequest::Backup(request)).await;
         if result.procedure.is_some() || result.status == ResultCode::Done {
             tracing::info!("started a procedure because {reason}");
             self.requested = Some((reason, repeats, clock::now().plus(REPEAT.pause_ms(repeats))));

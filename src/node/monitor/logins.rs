@@ -70,7 +70,7 @@ struct LoginFailures(BTreeMap<MemberName, Moment>);
 
 impl LoginFailures {
     /// Records the failures of a test, and returns whether all have lasted for `evidence_ms`. A shorter one may be that of a peer that has
-    /// died, and whose last report still says that it runs.
+    /// died, and whose last report still shows that it runs.
     fn confirm<'a>(
         &mut self,
         failed: impl Iterator<Item = &'a MemberName>,
@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_login_failure_is_confirmed_only_after_the_report_of_a_dead_peer_has_expired() {
-        let (mut failures, peer) = (LoginFailures::default(), [crate::api::fixtures::name(1)]);
+        let mut failures = LoginFailures::default();
+        let peer = [crate::api::fixtures::name(1)];
         let mut confirm = |failed: &[MemberName], ms| failures.confirm(failed.iter(), Moment(ms), 3_000);
         assert!(!confirm(&peer, 10_000));
         assert!(!confirm(&peer, 12_000));

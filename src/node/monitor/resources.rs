@@ -77,7 +77,8 @@ impl Resources {
             self.generation = activity.generation;
             self.files_due = now.plus(SLOW_MS);
         }
-        let (mut server, in_force) = (activity.server, &probe.in_force);
+        let mut server = activity.server;
+        let in_force = &probe.in_force;
         server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
         server.replay_stalled_ms = self.replay.longest_ms(activity.replay_waits, now);
         let behind = input.behind_upstream.iter().map(ToString::to_string).collect();

@@ -39,7 +39,8 @@ impl Check for SuspendedProcesses {
             let since = before.get(&process).copied().unwrap_or(now);
             if !input.is_paused && (1..=now.since(since)).contains(&limit_ms) && process.resume() {
                 tracing::warn!(
-                    "sent SIGCONT to PostgreSQL's {process}, which was suspended for longer than primary_hang_timeout"
+                    "sent SIGCONT to PostgreSQL's {process}, which was suspended for longer than \
+                     primary_hang_timeout"
                 );
             }
             if now.since(since) >= FAILED_MS && reported.len() < REPORTED {

@@ -1,9 +1,9 @@
 //! The first primary of a cluster: with a new database cluster, a restored backup, existing data, or a server that already runs.
 //!
 //! Begins when the leader has chosen this node (`decide/bootstrap.rs`). While a database cluster is being created, the
-//! ledger says so: interrupted data is recognized, and moved aside before the next attempt. Existing data is never removed.
+//! ledger records it: interrupted data is recognized, and moved aside before the next attempt. Existing data is never removed.
 
-use super::restart::serve_from_disk;
+use super::restart::start_as_primary;
 use super::start_deadline::StartDeadline;
 use super::{Successors, blocking, in_epoch};
 use crate::node::postgres_ops::PostgresOps;
@@ -19,8 +19,10 @@ pub(super) async fn bootstrap(
     ops: PostgresOps,
     wanted: DesiredConfig,
     epoch: Epoch,
-    (create, others): (bool, Option<Timeline>),
-    (successors, progress): (Successors, watch::Sender<Option<String>>),
+    create: bool,
+    others: Option<Timeline>,
+    successors: Successors,
+    progress: watch::Sender<Option<String>>,
 ) -> OperationResult {
     let work = async {
         let settings = &wanted.settings;
@@ -50,10 +52,10 @@ pub(super) async fn bootstrap(
         } else {
             ops.configure(&wanted).await?;
         }
-        let patience = StartDeadline::new(ops.effective(settings).pg_ctl_timeout_s, move || {
+        let deadline = StartDeadline::new(ops.effective(settings).pg_ctl_timeout_s, move || {
             successors.exist()
         });
-        serve_from_disk(&ops, settings, epoch, patience).await?;
+        start_as_primary(&ops, settings, epoch, deadline).await?;
         ops.postgres.create_roles(&ops.session, create).await?;
         if create {
             ops.scripts().post_bootstrap().await?;
@@ -63,7 +65,7 @@ pub(super) async fn bootstrap(
     in_epoch(&ops, epoch, work).await
 }
 
-/// Restores a backup, and replays its log up to the target.
+/// Restores a backup, and replays its WAL up to the target.
 async fn restore(
     ops: &PostgresOps,
     backup: &Restore,
@@ -90,14 +92,15 @@ async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(
     let found = blocking(move || data.control()).await?.timeline;
     match others.filter(|others| *others >= found) {
         Some(others) => Err(transient!(
-            "recovery ended on timeline {found}, but another member has data on timeline {others}. Hint: move that data away, or \
-             make the timeline history files in the archive available to restore_command"
+            "recovery ended on timeline {found}, but another member has data on timeline {others}. \
+             Hint: move that data away, or make the timeline history files in the archive available to \
+             restore_command"
         )),
         None => Ok(()),
     }
 }
 
-/// Makes an adopted primary the first one of this cluster: without a restart, but with our configuration and roles.
+/// Makes an adopted primary the first primary of this cluster: without a restart, but with our configuration and roles.
 pub(super) async fn adopt(ops: PostgresOps, wanted: DesiredConfig, epoch: Epoch) -> OperationResult {
     let work = async {
         ops.configure(&wanted).await?;

@@ -2,7 +2,7 @@
 //!
 //! Begins where there is no data, or data that cannot follow the primary. The ledger names the new copy before anything is
 //! touched. The old data is kept until the copy is complete, unless an operator's command asks for it; an interrupted copy is made
-//! again. A method whose copies never came to stream is passed over.
+//! again. A method whose copies never came to stream is skipped.
 
 use super::blocking;
 use crate::node::postgres_ops::PostgresOps;
@@ -22,7 +22,8 @@ pub(super) async fn copy(
     from: &Source,
     progress: watch::Sender<Option<String>>,
 ) -> Result<OperationResult, Failure> {
-    let (mut failures, mut methods) = (Vec::new(), ops.settings.replica_methods(&from.methods));
+    let mut failures = Vec::new();
+    let mut methods = ops.settings.replica_methods(&from.methods);
     // An operator's own choice of methods is kept.
     if from.repository.is_some() && !ops.settings.has_replica_methods() {
         methods.insert(0, (REPOSITORY.to_owned(), None));
@@ -44,7 +45,7 @@ pub(super) async fn copy(
             (None, Some(at)) if is_repository => {
                 progress.send_replace(Some("from the backup repository".to_owned()));
                 ops.repository()?
-                    .restore_standby(at, (from.system_id, from.repository.unwrap_or_default()))
+                    .restore_standby(at, from.system_id, from.repository.unwrap_or_default())
                     .await
             }
             (Some(command), at) => {
@@ -78,7 +79,7 @@ pub(super) async fn copy(
     })
 }
 
-/// The methods to try: those whose copies have not led to a standby that streams are passed over, and pg_basebackup is the last
+/// The methods to try: those whose copies have not led to a standby that streams are skipped, and pg_basebackup is the last
 /// resort. Without a server to copy from, only those are left that need none.
 fn usable(mut methods: Vec<Method>, from: &Source) -> Vec<Method> {
     if from.at.is_none() {
@@ -135,21 +136,22 @@ async fn base_backup(
     if let Ok(source) = ops.postgres.identify_remote(at.clone(), None).await {
         is_ours(source.system_id, from.system_id)?;
     }
-    let (new_data, old_data) = (ops.postgres.new_data(), ops.postgres.old_data());
+    let new_data = ops.postgres.new_data();
+    let old_data = ops.postgres.old_data();
     let aside = blocking(move || old_data.move_aside()).await?;
     let copied = new_data.base_backup(at, &from.spaces, progress.clone()).await;
     match (copied, aside) {
         (Err(why), Some(aside)) if why.lacks_room() => {
             let aside = aside.display();
             if from.keeps_old || !from.may_remove {
-                let hint = match from.keeps_old {
-                    true => {
-                        "add space, or move the old data to another volume, and run `matriarch reinit` again"
-                    }
-                    false => "run `matriarch reinit`, which removes the old data first",
+                let hint = if from.keeps_old {
+                    "add space, or move the old data to another volume, and run `matriarch reinit` again"
+                } else {
+                    "run `matriarch reinit`, which removes the old data first"
                 };
                 return Err(permanent!(
-                    "{why}; not enough disk space for both the old data in {aside} and the new copy. Hint: {hint}"
+                    "{why}; not enough disk space for both the old data in {aside} and the new copy. \
+                     Hint: {hint}"
                 ));
             }
             tracing::warn!("not enough disk space for a second copy; removing the old data in {aside} first");
@@ -180,8 +182,8 @@ fn finish(ops: &PostgresOps, from: &Source) -> Result<(), Failure> {
     if from.keeps_old {
         for kept in ops.postgres.old_data().keep_all()? {
             tracing::warn!(
-                "the old data directory is kept in {}; it might contain commits that the upstream cluster lacks. Hint: remove it \
-                 only after you have recovered the data that you need",
+                "the old data directory is kept in {}; it might contain commits that the upstream \
+                 cluster lacks. Hint: remove it only after you have recovered the data that you need",
                 kept.display()
             );
         }

@@ -56,7 +56,8 @@ pub(super) async fn commit(
     if let Err(why) = &outcome {
         if let Err(worse) = reopen(ops, wanted).await {
             tracing::warn!(
-                "could not restore the primary's configuration after the abandoned cutover; clients may be unable to write: {worse}"
+                "could not restore the primary's configuration after the abandoned cutover; clients may \
+                 be unable to write: {worse}"
             );
         }
         abandon(ops, cutover, why).await;

@@ -21,29 +21,29 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
 }
 
 /// Stops PostgreSQL once running transactions have finished; proxies hold back new ones. `proxies`: see [`Session::drain`](matriarch_postgres::Session::drain).
-pub(super) async fn hand_over(ops: &PostgresOps, proxies: usize, patience: Duration) -> Result<(), Failure> {
+pub(super) async fn hand_over(ops: &PostgresOps, proxies: usize, timeout: Duration) -> Result<(), Failure> {
     let postmaster = ops.guard.watch().latest().postmaster;
     if let Err(why) = ops.session.drain(postmaster, proxies).await {
         tracing::debug!("{why}");
     }
-    stop(ops, patience).await
+    stop(ops, timeout).await
 }
 
-/// Stops PostgreSQL by a fast shutdown, or at once if that takes longer than `patience`.
-pub(super) async fn stop(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
+/// Stops PostgreSQL by a fast shutdown, or at once if that takes longer than `timeout`.
+pub(super) async fn stop(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
     ops.scripts().before_stop().await;
-    finish_stop(ops, patience).await
+    finish_stop(ops, timeout).await
 }
 
 /// Like [`stop`], for a shutdown that has already begun.
-pub(in crate::node) async fn finish_stop(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
+pub(in crate::node) async fn finish_stop(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
     let _ = ops.guard.signal(Signal::SIGINT).await;
-    if ops.stops_within(patience).await {
+    if ops.stops_within(timeout).await {
         return Ok(());
     }
     tracing::warn!(
         "fast shutdown of PostgreSQL took longer than {} s; using immediate shutdown",
-        patience.as_secs()
+        timeout.as_secs()
     );
     fence(ops).await
 }

@@ -1,11 +1,11 @@
 //! The operations on PostgreSQL: sequences of steps, each with its deadline and its clean-up.
 //!
-//! `core/next.rs` decides when one begins, `core/begin.rs` what the ledger says meanwhile, and `core/finish.rs` what follows
-//! from its result. An operation is aborted by dropping it; its programs end with it.
+//! `core/next.rs` decides when one begins, `core/begin.rs` what the ledger records meanwhile, and `core/finish.rs` what follows
+//! from its result. An operation is aborted by dropping it; its child processes end with it.
 //!
 //! | file | what | if it is interrupted |
 //! |---|---|---|
-//! | [`bootstrap`] | create a database cluster, or begin with existing data | the ledger says so, and the incomplete data is replaced |
+//! | [`bootstrap`] | create a database cluster, or begin with existing data | the ledger records it, and the incomplete data is replaced |
 //! | [`promote`] | a standby becomes primary | the epoch is used up; the server is fenced unless it reached its timeline |
 //! | [`restart`] | a stopped primary starts again; a standby restarts for an operator or for its settings | as after a crash |
 //! | [`follow`] | start a standby, point it to another primary, end its stream for a fence | it is done again |
@@ -13,8 +13,8 @@
 //! | [`cutover`] | the primary stops for the data of a restore or an upgrade | the primary starts again |
 //! | [`upgrade`] | the target instance of a major upgrade, and the cutover | incomplete data has no record, and is replaced; the primary starts again |
 //! | [`restore`] | the cutover of a restore | the primary starts again; a move of data is repeated |
-//! | [`copy`] | replace the data by a base backup | the ledger says so; the old data is kept until the copy is complete |
-//! | [`rewind`] | pg_rewind | the ledger says so, and a copy replaces the data |
+//! | [`copy`] | replace the data by a base backup | the ledger records it; the old data is kept until the copy is complete |
+//! | [`rewind`] | pg_rewind | the ledger records it, and a copy replaces the data |
 //! | [`permanent_slots`] | keep permanent replication slots on a standby | it is done again |
 //! | [`unblock`] | end conflicting queries and a stuck WAL receiver on a standby | it is done again |
 //! | [`upkeep`] | checkpoints, replication slots, the proof of synchronous standbys, inspections | it is done again |
@@ -48,7 +48,7 @@ use tokio::sync::watch;
 use unblock::Unblocker;
 
 /// Polling interval of a server that starts or is being promoted.
-const ASK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Time for a clean stop of a standby before its data is rewound or replaced.
 const STOP_STANDBY: Duration = Duration::from_secs(10);
 /// Time for a fast shutdown of a primary before it becomes immediate: clients are waiting.
@@ -56,7 +56,7 @@ const STOP_PRIMARY: Duration = Duration::from_secs(10);
 /// The same for a restart that an operator has requested.
 const STOP_FOR_RESTART: Duration = Duration::from_secs(60);
 
-/// Tells whether another member could take over, so that a start or promotion need not be awaited for ever.
+/// Tells whether another member could take over, so that a start or promotion need not be awaited forever.
 #[derive(Clone)]
 pub(super) struct Successors {
     pub(super) me: MemberName,
@@ -74,12 +74,12 @@ impl Successors {
         let members = self.answer.latest().digest;
         members
             .iter()
-            .filter(|seen| seen.report.proxy.is_some() && seen.age_ms < REACHABLE_MS)
+            .filter(|aged| aged.report.proxy.is_some() && aged.age_ms < REACHABLE_MS)
             .count()
     }
 
     fn longest_fragment(&self, end: Lsn) -> Option<Lsn> {
-        fragment::longest(end, self.answer.latest().digest.iter().map(|seen| &seen.report))
+        fragment::longest(end, self.answer.latest().digest.iter().map(|aged| &aged.report))
     }
 }
 
@@ -90,7 +90,8 @@ pub(super) async fn run(
     successors: Successors,
     progress: watch::Sender<Option<String>>,
 ) -> OperationResult {
-    let (kind, begun) = (operation.kind(), clock::now());
+    let kind = operation.kind();
+    let begun = clock::now();
     let result = perform(operation, ops, successors, progress).await;
     tracing::debug!("operation {kind} took {} ms", clock::now().since(begun));
     result.unwrap_or_else(OperationResult::Failed)
@@ -115,9 +116,9 @@ async fn perform(
             wanted,
             create,
             others,
-        } => bootstrap::bootstrap(ops, wanted, epoch, (create, others), (successors, progress)).await,
+        } => bootstrap::bootstrap(ops, wanted, epoch, create, others, successors, progress).await,
         Operation::Clear => {
-            good(blocking(move || ops.postgres.old_data().remove_own_failed_bootstrap()).await)
+            to_result(blocking(move || ops.postgres.old_data().remove_own_failed_bootstrap()).await)
         }
         Operation::Adopt { epoch, wanted } => bootstrap::adopt(ops, wanted, epoch).await,
         Operation::Restart {
@@ -150,19 +151,23 @@ async fn perform(
             OperationResult::Succeeded
         }
         Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await?,
-        Operation::Configure { wanted, answers } => good(follow::configure(&ops, &wanted, answers).await),
+        Operation::Configure { wanted, answers } => {
+            to_result(follow::configure(&ops, &wanted, answers).await)
+        }
         Operation::Promise {
             epoch,
             wanted,
             running,
             near,
         } => {
-            let work = follow::promise(&ops, &wanted, epoch, (running, near));
+            let work = follow::promise(&ops, &wanted, epoch, running, near);
             Unblocker::new(&ops, false).during(work).await?
         }
-        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await),
-        Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await?,
-        Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await?,
+        Operation::Unblock { readers } => to_result(unblock::unblock(&ops, readers).await),
+        Operation::RestartStandby { wanted, timeout_s } => {
+            restart::restart_standby(&ops, &wanted, timeout_s).await?
+        }
+        Operation::RestartForParameters(wanted) => restart::restart_for_parameters(&ops, &wanted).await?,
         Operation::MaintainPrimary { checkpoint, work } => {
             let maintained = upkeep::maintain_primary(&ops, checkpoint, *work.unwrap_or_default()).await?;
             OperationResult::SlotsMaintained(Box::new(maintained))
@@ -175,10 +180,10 @@ async fn perform(
             missing,
             stranded,
         } => permanent_slots::copy(&ops, &wanted, missing, stranded).await?,
-        Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await),
-        Operation::Prepare { before, .. } => good(upkeep::prepare(&ops, before).await),
-        Operation::Fence(_) => good(demote::fence(&ops).await),
-        Operation::Stop(stop) => good(match stop {
+        Operation::Prove { proof, .. } => to_result(ops.session.prove(&proof).await),
+        Operation::Prepare { before, .. } => to_result(upkeep::prepare(&ops, before).await),
+        Operation::Fence(_) => to_result(demote::fence(&ops).await),
+        Operation::Stop(stop) => to_result(match stop {
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
             Stop::Leaving { patience_s } => demote::stop(&ops, Duration::from_secs(patience_s)).await,
             Stop::Switchover { .. } if successors.proxies() == 0 => demote::stop(&ops, STOP_PRIMARY).await,
@@ -191,10 +196,10 @@ async fn perform(
             Stop::Begun => demote::finish_stop(&ops, STOP_PRIMARY).await,
         }),
         Operation::Cutover { cutover, wanted } => {
-            good(cutover::commit(&ops, &cutover, &wanted, successors.proxies()).await)
+            to_result(cutover::commit(&ops, &cutover, &wanted, successors.proxies()).await)
         }
-        Operation::Exchange(generation) => good(upgrade::cutover::exchange(&ops, generation).await),
-        Operation::MoveData(step) => good(restore::move_data(&ops, step).await),
+        Operation::Exchange(generation) => to_result(upgrade::cutover::exchange(&ops, generation).await),
+        Operation::MoveData(step) => to_result(restore::move_data(&ops, step).await),
         Operation::Target(work) => OperationResult::Target(upgrade::run(&ops, *work).await?),
         Operation::Clone { from, history, .. } => {
             rewind::keep_discarded_wal(&ops, &history).await;
@@ -203,7 +208,7 @@ async fn perform(
         Operation::Rewind { from, history, .. } => {
             Box::pin(upgrade::cleanup::before_rewind(&ops)).await?;
             let missing = rewind::keep_discarded_wal(&ops, &history).await;
-            good(keeping_node_files(&ops, Box::pin(rewind::rewind(&ops, &from, missing))).await)
+            to_result(keeping_node_files(&ops, Box::pin(rewind::rewind(&ops, &from, missing))).await)
         }
     })
 }
@@ -213,7 +218,8 @@ async fn keeping_node_files<T>(
     ops: &PostgresOps,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let (before, after) = (ops.node_files(), ops.node_files());
+    let before = ops.node_files();
+    let after = ops.node_files();
     let dir = ops.settings.config.raft.data_dir.clone();
     blocking(move || {
         matriarch_raft::Reserve::of(&dir).make_room(0);
@@ -225,7 +231,7 @@ async fn keeping_node_files<T>(
     result.and_then(|value| restored.map(|()| value))
 }
 
-fn good(result: Result<(), impl Into<Failure>>) -> OperationResult {
+fn to_result(result: Result<(), impl Into<Failure>>) -> OperationResult {
     result.map_or_else(
         |why| OperationResult::Failed(why.into()),
         |()| OperationResult::Succeeded,
@@ -243,12 +249,13 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Where this timeline began, by its history file.
 async fn fork_of(ops: &PostgresOps, timeline: Option<Timeline>) -> Option<Fork> {
-    let (wal, timeline) = (ops.postgres.wal(), timeline?);
+    let wal = ops.postgres.wal();
+    let timeline = timeline?;
     let read = tokio::task::spawn_blocking(move || wal.fork_of(timeline)).await;
     read.ok().flatten()
 }
 
-/// Runs `work`, which makes PostgreSQL the primary of `epoch` on a timeline that began where it says. If that fails,
+/// Runs `work`, which makes PostgreSQL the primary of `epoch` and returns its new timeline, if any. If that fails,
 /// whatever it started is stopped.
 async fn in_epoch(
     ops: &PostgresOps,
@@ -272,18 +279,19 @@ async fn in_epoch(
 /// Waits until the local server accepts connections and satisfies `ready`.
 async fn until(
     ops: &PostgresOps,
-    patience: &mut StartDeadline,
+    deadline: &mut StartDeadline,
     what: &str,
     ready: impl Fn(&Probe) -> bool,
 ) -> Result<Probe, Failure> {
-    let (server, mut watch) = (ops.postgres.postmaster(), ops.guard.watch());
+    let server = ops.postgres.postmaster();
+    let mut watch = ops.guard.watch();
     let mut last = "the server is not accepting connections yet".to_owned();
     let mut asked_at = clock::now();
     loop {
         let guard = watch.latest_and_update();
         let Some(postmaster) = guard.postmaster else {
-            let look = tokio::task::spawn_blocking(move || server.in_the_way());
-            if let Ok(Some(why)) = look.await {
+            let port_check = tokio::task::spawn_blocking(move || server.in_the_way());
+            if let Ok(Some(why)) = port_check.await {
                 return Err(Failure::Transient(why));
             }
             let exit = guard.last_exit.map(|exit| exit.to_string()).unwrap_or_default();
@@ -308,9 +316,9 @@ async fn until(
                 Err(why) => last = why.to_string(),
             }
         }
-        if patience.is_over(now, || Progress::of(postmaster)) {
+        if deadline.is_over(now, || Progress::of(postmaster)) {
             return Err(transient!("timed out waiting for {what}: {last}"));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,5 +1,5 @@
 //! Creates the permanent replication slots on the primary, and keeps a standby's in step with them. Each slot is maintained by
-//! itself: a failure is reported, and the others go on. Interrupted, it is done again.
+//! itself: a failure is reported, and the others continue. Interrupted, it is done again.
 
 use super::{blocking, demote, follow};
 use crate::node::postgres_ops::PostgresOps;
@@ -47,11 +47,12 @@ async fn drop_each(ops: &PostgresOps, names: &[String], problems: &mut Problems)
 
 /// Drops what is permanent no longer, creates the physical slots, and advances all to where they stand on the primary. Returns the
 /// state of the logical ones.
-pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, Failure> {
+pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
-    let (synchronizes, synced) = match ops.postgres.version().major >= SYNCHRONIZES_SLOTS {
-        true => server.synchronized().await?,
-        false => (false, Vec::new()),
+    let (synchronizes, synced) = if ops.postgres.version().major >= SYNCHRONIZES_SLOTS {
+        server.synchronized().await?
+    } else {
+        (false, Vec::new())
     };
     if let Some(postmaster) = ops.guard.watch().latest().postmaster.filter(|_| synchronizes) {
         server.synchronize(postmaster).await?;
@@ -72,7 +73,8 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
     let mut problems = Problems::default();
     let in_use = drop_each(ops, &gone, &mut problems).await;
     let mut logical = follow(ops, work, synchronizes, &mut problems).await?;
-    (logical.lingering, logical.problems) = ([lingering, in_use].concat(), problems.0);
+    logical.lingering = [lingering, in_use].concat();
+    logical.problems = problems.0;
     // A permanent one stays until a copy can take its place.
     let is_stranded =
         |name: &String| !synchronizes && !work.may_synchronize && !work.permanent.contains_key(name);
@@ -101,7 +103,7 @@ async fn follow(
     };
     let mut names: Vec<String> = work.permanent.keys().cloned().collect();
     names.push(work.feeder.clone());
-    // While no voter answers, only the primary says where the members' slots stand.
+    // While no voter answers, only the primary has the positions of the members' slots.
     let members = work.slots.keep.iter().map(|name| slot_name(name.as_str()));
     let members: Vec<String> = members.filter(|name| !names.contains(name)).collect();
     names.extend(members.iter().cloned());
@@ -125,10 +127,11 @@ async fn follow_logical(
     synchronizes: bool,
     problems: &mut Problems,
 ) -> Result<LogicalSlots, Failure> {
-    let (server, (_, mut logical)) = (ops.session.slots(), by_type(&work.permanent));
+    let server = ops.session.slots();
+    let (_, mut logical) = by_type(&work.permanent);
     let all: Vec<String> = logical.keys().cloned().collect();
     let mut ours = server.places(&all).await?;
-    // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL passes it over until it gets that.
+    // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL skips it until it gets that.
     let is_synchronized =
         |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
     if all
@@ -139,7 +142,7 @@ async fn follow_logical(
         tracing::debug!("{why}");
     }
     ours.retain(|_, slot| !slot.is_synced);
-    // Nothing advances the copy of a slot that the primary has lost, so it would retain WAL for ever.
+    // Nothing advances the copy of a slot that the primary has lost, so it would retain WAL forever.
     let is_orphan = |name: &String| {
         let is_protected = work.ignored.iter().any(|pattern| match work.permanent.get(name) {
             Some(PermanentSlot::Logical { database, plugin }) => pattern.fits(name, Some((database, plugin))),
@@ -147,7 +150,7 @@ async fn follow_logical(
         });
         !is_protected && theirs.get(name).is_none_or(|slot| slot.is_invalid)
     };
-    // The slot was altered, or created again while this standby was away.
+    // The slot was altered, or created again while this standby was down.
     let differs = |name: &String| {
         let both = ours.get(name).zip(theirs.get(name));
         both.is_some_and(|(copy, original)| copy.definition != original.definition)
@@ -169,20 +172,23 @@ async fn follow_logical(
     let wal = ops.postgres.wal();
     let oldest = blocking(move || Ok(wal.oldest())).await?;
     // A rewind or a clone removes the mark with the slot.
-    let (mut known, files) = (work.logical.clone(), SlotFiles(ops.postgres.clone()));
+    let mut known = work.logical.clone();
+    let files = SlotFiles(ops.postgres.clone());
     known.complete.append(&mut known.before_restart);
     known.complete.retain(|name| files.is_marked(name));
-    let mut slots = judge(&known, &names, (&ours, oldest), theirs, &work.feeder);
+    let mut slots = classify(&known, &names, &ours, oldest, theirs, &work.feeder);
     if !ops.postgres.version().is_tested() {
-        problems.0.extend(slots.missing.drain(..).map(|name| format!(
-            "logical replication slot {name} would be lost in a failover, because slot files are not copied on an untested PostgreSQL \
-             version. Hint: set the slot's failover option"
-        )));
+        problems.0.extend(slots.missing.drain(..).map(|name| {
+            format!(
+                "logical replication slot {name} would be lost in a failover, because slot files are not \
+             copied on an untested PostgreSQL version. Hint: set the slot's failover option"
+            )
+        }));
     }
     mark(ops, all, slots.complete.clone()).await?;
     for (name, database) in &logical {
-        let their_place = theirs.get(name).and_then(|place| place.confirmed);
-        if let Some(to) = their_place.filter(|_| ours.get(name).is_some_and(|own| own.restart >= oldest)) {
+        let confirmed = theirs.get(name).and_then(|place| place.confirmed);
+        if let Some(to) = confirmed.filter(|_| ours.get(name).is_some_and(|own| own.restart >= oldest)) {
             problems.note(name, server.advance_logical(name, database, to).await);
         }
     }
@@ -201,9 +207,10 @@ async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> R
 }
 
 /// Drops the dismissed slots on the primary, and creates the permanent ones that have never existed.
-pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> LogicalSlots {
+pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> LogicalSlots {
     let slots = &work.permanent;
-    let (server, mut problems) = (ops.session.slots(), Problems::default());
+    let server = ops.session.slots();
+    let mut problems = Problems::default();
     let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
     let lingering = drop_each(ops, &work.dismissed, &mut problems).await;
     let (physical, logical) = by_type(slots);
@@ -229,8 +236,9 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
         let state = match state {
             LogicalSlotState::Unsynchronized if work.is_synchronous => {
                 problems.0.push(format!(
-                    "logical replication slot {name} was created without the failover option, so its consumer can skip rows after \
-                     a failover. Hint: disable the subscription, run ALTER SUBSCRIPTION ... SET (failover = true), and enable it"
+                    "logical replication slot {name} was created without the failover option, so its \
+                     consumer can skip rows after a failover. Hint: disable the subscription, run ALTER \
+                     SUBSCRIPTION ... SET (failover = true), and enable it"
                 ));
                 continue;
             }
@@ -241,8 +249,9 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
             LogicalSlotState::Lost => "lost",
         };
         problems.0.push(format!(
-            "logical replication slot {name} is {state} and is not recreated, because its consumer would skip changes. Hint: \
-             remove it from slots, add it again, and resynchronize the consumer"
+            "logical replication slot {name} is {state} and is not recreated, because its consumer \
+             would skip changes. Hint: remove it from slots, add it again, and resynchronize the \
+             consumer"
         ));
     }
     // A copy becomes usable once the slot has passed a record of the running transactions, which is written only every 15 s.
@@ -269,7 +278,8 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
 
 /// The names of the physical slots, and the database of each logical one.
 fn by_type(slots: &BTreeMap<String, PermanentSlot>) -> (Vec<String>, BTreeMap<String, String>) {
-    let (mut physical, mut logical) = (Vec::new(), BTreeMap::new());
+    let mut physical = Vec::new();
+    let mut logical = BTreeMap::new();
     for (name, slot) in slots {
         match slot {
             PermanentSlot::Physical => physical.push(name.clone()),
@@ -284,10 +294,11 @@ fn by_type(slots: &BTreeMap<String, PermanentSlot>) -> (Vec<String>, BTreeMap<St
 /// Which logical slots are missing here, and which may lack catalog rows. The primary may have removed rows that a slot needs
 /// before this standby's own slot there (`feeder`) began to keep them; a slot is complete once it has moved beyond that moment.
 /// A copy that begins before the `oldest` WAL here never moves, and is made again once the primary's slot has come that far.
-fn judge(
+fn classify(
     known: &LogicalSlots,
     names: &[String],
-    (ours, oldest): (&SlotPlaces, Option<Lsn>),
+    ours: &SlotPlaces,
+    oldest: Option<Lsn>,
     theirs: &SlotPlaces,
     feeder: &str,
 ) -> LogicalSlots {
@@ -349,7 +360,7 @@ pub(super) async fn copy(
             .try_for_each(|(name, state)| files.write(name, state))
     };
     let written = blocking(write).await;
-    // The standby goes on without the slots if they could not be written.
+    // The standby continues without the slots if they could not be written.
     let started = follow::start(ops, wanted).await?;
     written.map(|()| started)
 }
@@ -370,20 +381,21 @@ mod tests {
             };
             ["cdc", "b"].map(|name| (name.to_owned(), place.clone())).into()
         };
-        let look = |ours, theirs| {
-            let found = judge(
+        let counts = |ours, theirs| {
+            let found = classify(
                 &LogicalSlots::default(),
                 &["cdc".to_owned()],
-                (&ours, Some(Lsn(50))),
+                &ours,
+                Some(Lsn(50)),
                 &at(theirs, false),
                 "b",
             );
             (found.missing.len(), found.complete.len())
         };
-        assert_eq!(look(at(40, false), 45), (0, 0));
-        assert_eq!(look(at(40, false), 60), (1, 0));
-        assert_eq!(look(at(60, true), 60), (0, 0));
-        assert_eq!(look(at(60, false), 60), (0, 1));
+        assert_eq!(counts(at(40, false), 45), (0, 0));
+        assert_eq!(counts(at(40, false), 60), (1, 0));
+        assert_eq!(counts(at(60, true), 60), (0, 0));
+        assert_eq!(counts(at(60, false), 60), (0, 1));
     }
 
     #[test]
@@ -400,23 +412,23 @@ mod tests {
         };
         let names = ["cdc".to_owned()];
         let mut known = LogicalSlots::default();
-        let mut look = |own: Option<u32>, kept: Option<u32>, theirs: u32| {
+        let mut counts = |own: Option<u32>, kept: Option<u32>, theirs: u32| {
             let ours = own.map_or_else(SlotPlaces::new, |own| places(&[("cdc", Some(own))]));
             let theirs = places(&[("cdc", Some(theirs)), ("b", kept)]);
-            known = judge(&known, &names, (&ours, None), &theirs, "b");
+            known = classify(&known, &names, &ours, None, &theirs, "b");
             (known.missing.len(), known.complete.len())
         };
-        assert_eq!(look(None, None, 100), (1, 0));
+        assert_eq!(counts(None, None, 100), (1, 0));
         // Copied: nothing is kept for it yet, then too late, then from where it stands.
-        assert_eq!(look(Some(100), None, 105), (0, 0));
-        assert_eq!(look(Some(100), Some(100), 107), (0, 0));
-        assert_eq!(look(Some(105), Some(100), 108), (0, 0));
+        assert_eq!(counts(Some(100), None, 105), (0, 0));
+        assert_eq!(counts(Some(100), Some(100), 107), (0, 0));
+        assert_eq!(counts(Some(105), Some(100), 108), (0, 0));
         assert_eq!(
-            look(Some(107), Some(100), 110),
+            counts(Some(107), Some(100), 110),
             (0, 1),
             "an idle slot beside it keeps more"
         );
-        assert_eq!(look(Some(107), None, 120), (0, 1), "it stays complete");
+        assert_eq!(counts(Some(107), None, 120), (0, 1), "it stays complete");
         assert!(is_before(u32::MAX - 1, 3) && !is_before(3, u32::MAX - 1));
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! Begins when the leader has granted an epoch and reserved a timeline. The server refuses writes until the end of its
 //! recovery, and no commit is acknowledged without the agreed standbys. An interruption uses the epoch up: a
-//! restarted daemon goes on only with a primary that has reached the reserved timeline, and stops any other.
+//! restarted daemon continues only with a primary that has reached the reserved timeline, and stops any other.
 
-use super::follow::received_nothing;
+use super::follow::await_receiver_exit;
 use super::start_deadline::StartDeadline;
-use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
+use super::{POLL_INTERVAL, Successors, fork_of, in_epoch, until};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
@@ -41,13 +41,13 @@ pub(super) async fn promote(
         return OperationResult::Declined(epoch, error);
     }
     let others = successors.clone();
-    let patience = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
+    let deadline = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
         others.exist()
     });
     let work = async {
         let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
         archiver.prepare_promotion().await?;
-        make_whole(&ops, &wanted).await?;
+        remove_incomplete_wal(&ops, &wanted).await?;
         let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
         let configure = async || match wanted.names {
             Some(_) => ops.configure_verified(&wanted).await,
@@ -77,7 +77,7 @@ pub(super) async fn promote(
             Ok::<_, Failure>(early)
         };
         ops.session.promote().await?;
-        let ((), early) = tokio::try_join!(await_promotion(&ops, patience, target), meanwhile)?;
+        let ((), early) = tokio::try_join!(await_promotion(&ops, deadline, target), meanwhile)?;
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
@@ -102,12 +102,13 @@ pub(super) async fn promote(
 /// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
 /// Returns the end of the received WAL, and whether all of it has been replayed.
 async fn verify_wal(ops: &PostgresOps, mut probe: Probe, min: Lsn) -> Result<(Lsn, bool), MissingWal> {
-    let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
+    let wal = ops.postgres.wal();
+    let received = probe.received.unwrap_or_default();
     // A server that has not streamed since its start has no receive position.
     let end = |probe: &Probe| probe.received.max(probe.replayed).unwrap_or_default();
     let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
     while probe.replayed < Some(min.max(received)) {
-        if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
+        if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut reading).await {
             return result.map(|()| (end(&probe), false));
         }
         probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
@@ -124,7 +125,8 @@ async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
     }
     let shown = names.join(", ");
     tracing::error!(
-        "dropping replication slots {shown}, which were incomplete on this standby; their consumers must be resynchronized"
+        "dropping replication slots {shown}, which were incomplete on this standby; their consumers \
+         must be resynchronized"
     );
     if let Err(why) = ops.session.slots().drop_permanent(&names).await {
         tracing::error!("could not drop replication slots {shown}, which must not be used: {why}");
@@ -149,10 +151,10 @@ pub(super) async fn resume(
 
 async fn await_promotion(
     ops: &PostgresOps,
-    mut patience: StartDeadline,
+    mut deadline: StartDeadline,
     target: Timeline,
 ) -> Result<(), Failure> {
-    let probe = until(ops, &mut patience, "the end of recovery", |probe| {
+    let probe = until(ops, &mut deadline, "the end of recovery", |probe| {
         !probe.in_recovery
     })
     .await?;
@@ -166,17 +168,17 @@ async fn await_promotion(
 
 /// If the stream has left incomplete WAL segments, ends it and removes them. Promotion also waits for the end of the
 /// stream, but too late for this.
-async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
+async fn remove_incomplete_wal(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
     let wal = ops.postgres.wal();
-    let half = super::blocking(move || wal.half_segments()).await?;
-    if half.is_empty() {
+    let incomplete = super::blocking(move || wal.half_segments()).await?;
+    if incomplete.is_empty() {
         return Ok(());
     }
-    let alone = DesiredConfig {
+    let disconnected = DesiredConfig {
         upstream: None,
         ..wanted.clone()
     };
-    ops.configure_verified(&alone).await?;
-    received_nothing(ops, clock::now().plus(STREAM_END_MS)).await?;
+    ops.configure_verified(&disconnected).await?;
+    await_receiver_exit(ops, clock::now().plus(STREAM_END_MS)).await?;
     ops.remove_half_segments().await
 }

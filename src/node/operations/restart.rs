@@ -36,7 +36,7 @@ pub(super) async fn restart(
         ops.configure(&wanted).await?;
         let settings = &wanted.settings;
         let seconds = timeout_s.unwrap_or(settings.primary_start_timeout_s);
-        serve_from_disk(
+        start_as_primary(
             &ops,
             settings,
             epoch,
@@ -64,17 +64,17 @@ pub(super) async fn restart(
 
 /// Starts PostgreSQL as primary. The signal file is removed just before the start and restored right after it, so that no
 /// other start of this directory comes up writable.
-pub(super) async fn serve_from_disk(
+pub(super) async fn start_as_primary(
     ops: &PostgresOps,
     settings: &Settings,
     epoch: Epoch,
-    mut patience: StartDeadline,
+    mut deadline: StartDeadline,
 ) -> Result<(), Failure> {
     ops.postgres.data().set_standby_signal(false)?;
     let start = async {
         ops.start(settings, Some(epoch)).await?;
         let is_primary = |probe: &Probe| !probe.in_recovery;
-        until(ops, &mut patience, "PostgreSQL to accept writes", is_primary).await
+        until(ops, &mut deadline, "PostgreSQL to accept writes", is_primary).await
     };
     let up = start.await.map(drop);
     ops.postgres.data().set_standby_signal(true)?;
@@ -83,7 +83,7 @@ pub(super) async fn serve_from_disk(
 
 /// Restarts a standby and waits until it accepts connections. If its settings prevent that, it is started without them,
 /// and the operation has failed all the same.
-pub(super) async fn again(
+pub(super) async fn restart_standby(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     timeout_s: u64,
@@ -91,11 +91,11 @@ pub(super) async fn again(
     ops.filter.forget_refused().await;
     // What a stop leaves is ended before the start.
     let _ = demote::stop(ops, STOP).await;
-    let started = standby_answers(ops, wanted, timeout_s).await;
+    let started = start_standby_and_wait(ops, wanted, timeout_s).await;
     if started.is_err()
         && let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await
     {
-        return Err(match standby_answers(ops, wanted, timeout_s).await {
+        return Err(match start_standby_and_wait(ops, wanted, timeout_s).await {
             Err(why) => {
                 transient!("{refused}; a second start without the rejected settings also failed: {why}")
             }
@@ -105,14 +105,14 @@ pub(super) async fn again(
     started
 }
 
-async fn standby_answers(
+async fn start_standby_and_wait(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     timeout_s: u64,
 ) -> Result<OperationResult, Failure> {
-    let mut patience = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
+    let mut deadline = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
     let started = follow::start(ops, wanted).await?;
-    until(ops, &mut patience, "the standby to start", |probe| {
+    until(ops, &mut deadline, "the standby to start", |probe| {
         probe.in_recovery
     })
     .await?;
@@ -121,7 +121,10 @@ async fn standby_answers(
 
 /// Restarts a standby that has paused its replay because a setting is lower than the primary's: only a restart can raise
 /// it.
-pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<OperationResult, Failure> {
+pub(super) async fn restart_for_parameters(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+) -> Result<OperationResult, Failure> {
     let at_least = ops.at_least().await?;
     let names: Vec<&str> = at_least.keys().copied().collect();
     let running = ops.session.numbers(&names).await?;

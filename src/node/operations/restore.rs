@@ -43,7 +43,8 @@ pub(super) async fn prepare(ops: &PostgresOps) -> Result<(), Failure> {
 pub(super) async fn stop(ops: &PostgresOps) -> Result<WalEnd, Failure> {
     let late = |_| transient!("the repository did not answer within {} s", CONFIRM.as_secs());
     let (found, stopped) = tokio::join!(timeout(CONFIRM, stanza(ops)), demote::stop(ops, STOP_PRIMARY));
-    let ((repository, stanza), data) = (stopped.and(found.map_err(late).flatten())?, ops.postgres.data());
+    let (repository, stanza) = stopped.and(found.map_err(late).flatten())?;
+    let data = ops.postgres.data();
     let control = blocking(move || data.control()).await?;
     // PostgreSQL completes and archives the current segment before it writes the shutdown checkpoint.
     let previous = Lsn((control.checkpoint.0 / control.segment).saturating_sub(1) * control.segment);
@@ -75,7 +76,8 @@ async fn stanza(ops: &PostgresOps) -> Result<(Repository, Stanza), Failure> {
 /// Moves data into or out of the data directory.
 pub(super) async fn move_data(ops: &PostgresOps, step: DataMove) -> Result<(), Failure> {
     let (DataMove::Lend(id) | DataMove::Install { copy: id, .. }) = step;
-    let (copy, postgres) = (CopyDir::for_production(&ops.postgres, id), ops.postgres.clone());
+    let copy = CopyDir::for_production(&ops.postgres, id);
+    let postgres = ops.postgres.clone();
     let is_installed = matches!(step, DataMove::Install { .. }) && !copy.has_data()?;
     let guard = ops.guard.watch().latest();
     if !is_installed && (guard.postmaster.is_some() || !guard.clean) {

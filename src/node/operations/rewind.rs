@@ -1,6 +1,6 @@
 //! Rewinds the data to the point where it diverged from the primary's.
 //!
-//! Begins where a former primary has WAL that the cluster gave up. The ledger says so meanwhile: interrupted data is of no
+//! Begins where a former primary has WAL that the cluster gave up. The ledger records it meanwhile: interrupted data is of no
 //! use, and a copy replaces it.
 
 use crate::node::disk;
@@ -25,7 +25,7 @@ pub(super) async fn rewind(ops: &PostgresOps, from: &Endpoint, missing: u64) -> 
     }
     let rewound = ops.postgres.rewind(from).await.map_err(Failure::from);
     // pg_rewind may have run a server for crash recovery, which the guard still takes for one that is ending. This makes it
-    // look again; if it does not answer, it looks by itself.
+    // check again; if it does not respond, it checks by itself.
     let _ = ops.guard.kill_all().await;
     rewound
 }
@@ -41,13 +41,15 @@ pub(super) async fn keep_discarded_wal(ops: &PostgresOps, history: &ClusterHisto
             return 0;
         }
     };
-    let (commits, (segments, of)) = (kept.commits, kept.segments);
+    let commits = kept.commits;
+    let (segments, of) = kept.segments;
     let range = match kept.departure {
         Some(from) => format!("that the rest of the cluster does not have, from {from}"),
         None => "that the rest of the cluster may or may not have, from the last checkpoint".to_owned(),
     };
     tracing::warn!(
-        "discarding WAL with {commits} commits {range} to {} on timeline {}; {segments} of its {of} segments are kept in {}",
+        "discarding WAL with {commits} commits {range} to {} on timeline {}; {segments} of its {of} \
+         segments are kept in {}",
         kept.end.lsn,
         kept.end.timeline,
         kept.dir.display()

@@ -6,9 +6,9 @@ use matriarch_core::cluster::Moment;
 use matriarch_postgres::Progress;
 
 /// Time without any activity of its processes after which a server is stuck, ms.
-const STILL_MS: u64 = 30_000;
+const STALLED_MS: u64 = 30_000;
 /// Interval of checks for progress, ms.
-const LOOK_EVERY_MS: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// The deadline of one server.
 pub(super) struct StartDeadline {
@@ -16,17 +16,17 @@ pub(super) struct StartDeadline {
     until: Moment,
     /// Whether another member could take over.
     successors: Box<dyn Fn() -> bool + Send + Sync>,
-    seen: Option<(Progress, Moment)>,
+    last_progress: Option<(Progress, Moment)>,
     next: Moment,
 }
 
 impl StartDeadline {
-    /// Allows `seconds`, and longer while `successors` says that no other member could take over.
+    /// Allows `seconds`, and longer while `successors` reports that no other member could take over.
     pub(super) fn new(seconds: u64, successors: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
             until: clock::now().plus(seconds.saturating_mul(1_000)),
             successors: Box::new(successors),
-            seen: None,
+            last_progress: None,
             next: Moment(0),
         }
     }
@@ -47,21 +47,21 @@ impl StartDeadline {
         if now < self.next {
             return false;
         }
-        self.next = now.plus(LOOK_EVERY_MS);
+        self.next = now.plus(CHECK_INTERVAL_MS);
         if (self.successors)() {
             return true;
         }
         let found = progress();
-        match &self.seen {
-            Some((before, since)) if *before == found => now.since(*since) > STILL_MS,
+        match &self.last_progress {
+            Some((before, since)) if *before == found => now.since(*since) > STALLED_MS,
             before => {
                 if before.is_none() {
                     tracing::warn!(
-                        "PostgreSQL has exceeded its startup timeout; continuing to wait because it is making progress and no \
-                         other member can take over"
+                        "PostgreSQL has exceeded its startup timeout; continuing to wait because it is \
+                         making progress and no other member can take over"
                     );
                 }
-                self.seen = Some((found, now));
+                self.last_progress = Some((found, now));
                 false
             }
         }
@@ -75,14 +75,14 @@ mod tests {
     #[test]
     fn a_start_times_out_if_it_is_stalled_or_another_node_can_take_over() {
         let over = |successors: bool| {
-            let mut patience = StartDeadline {
+            let mut deadline = StartDeadline {
                 until: Moment(60_000),
                 ..StartDeadline::new(0, move || successors)
             };
             let mut moments = (0..120_000).step_by(500);
-            moments.find(|ms| patience.is_over(Moment(*ms), Progress::default))
+            moments.find(|ms| deadline.is_over(Moment(*ms), Progress::default))
         };
         assert_eq!(over(true), Some(60_000));
-        assert_eq!(over(false), Some(60_000 + STILL_MS + LOOK_EVERY_MS));
+        assert_eq!(over(false), Some(60_000 + STALLED_MS + CHECK_INTERVAL_MS));
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Unblocker<'a> {
     ops: &'a PostgresOps,
     /// Whether sessions that conflict with recovery are terminated.
     readers: bool,
-    /// The WAL receiver that was told to exit, and when.
+    /// The WAL receiver that was asked to exit, and when.
     receiver: Option<(i32, Moment)>,
 }
 
@@ -69,7 +69,8 @@ impl<'a> Unblocker<'a> {
         }
         for pid in &readers {
             tracing::warn!(
-                "terminated process {pid}: it conflicts with recovery, and the cluster is waiting for this standby"
+                "terminated process {pid}: it conflicts with recovery, and the cluster is waiting for \
+                 this standby"
             );
         }
         let receiver = self.ops.session.unwanted_receiver().await?;
@@ -85,7 +86,8 @@ impl<'a> Unblocker<'a> {
             Some((_, since)) if now.since(since) < KILL_AFTER_MS => return,
             Some(_) => {
                 tracing::error!(
-                    "WAL receiver {pid} has not exited {KILL_AFTER_MS} ms after SIGTERM; killing it, which restarts the standby"
+                    "WAL receiver {pid} has not exited {KILL_AFTER_MS} ms after SIGTERM; killing it, \
+                     which restarts the standby"
                 );
                 &[Signal::SIGKILL]
             }
@@ -107,7 +109,8 @@ impl<'a> Unblocker<'a> {
 
 /// Ends blockers until none is found.
 pub(super) async fn unblock(ops: &PostgresOps, readers: bool) -> Result<(), PostgresError> {
-    let (mut unblocker, deadline) = (Unblocker::new(ops, readers), clock::now().plus(UNBLOCK_MS));
+    let mut unblocker = Unblocker::new(ops, readers);
+    let deadline = clock::now().plus(UNBLOCK_MS);
     while unblocker.round().await? && clock::now() < deadline {
         tokio::time::sleep(BUSY_INTERVAL).await;
     }

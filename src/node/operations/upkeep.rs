@@ -27,9 +27,10 @@ const PROXY_LEAD: Duration = Duration::from_millis(300);
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
 pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<OperationResult, Failure> {
     let source = ops.clone();
-    let look = move || -> Result<_, Failure> {
+    let read_data_dir = move || -> Result<_, Failure> {
         upgrade::resume_exchange(&ops.settings.config)?;
-        let (found, volumes) = (ops.postgres.data().inspect(), Volumes::of(&ops));
+        let found = ops.postgres.data().inspect();
+        let volumes = Volumes::of(&ops);
         if !matches!(found, Ok(DataDir::Present(_))) {
             volumes.require_mounted().map_err(Failure::transient)?;
         } else if let Err(why) = volumes.remember() {
@@ -51,7 +52,7 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
             Err(why) => Ok((DataDir::NotOurs(why.to_string()), None)),
         }
     };
-    let (found, mut initial) = tokio::task::spawn_blocking(look)
+    let (found, mut initial) = tokio::task::spawn_blocking(read_data_dir)
         .await
         .map_err(Failure::transient)??;
     let is_empty = matches!(found, DataDir::Absent | DataDir::Empty | DataDir::Incomplete(_));
@@ -74,7 +75,7 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
 }
 
 /// Precedes an operation that fills or rewrites the data directory: no clone goes to the place of an unmounted volume, and no
-/// stale lock file stops PostgreSQL's programs.
+/// stale lock file stops PostgreSQL's binaries.
 pub(super) async fn prepare_data_dir(ops: &PostgresOps, operation: &Operation) -> Result<(), Failure> {
     match operation {
         Operation::Clone { .. } | Operation::MoveData(_) => {
@@ -165,8 +166,8 @@ pub(super) async fn maintain_primary(
     let slots = &work.slots;
     ops.session.slots().remove(&slots.drop, &slots.keep).await?;
     ops.session.slots().ensure(&slots.keep).await?;
-    take_slots(ops, &work.taken_out).await?;
-    // Members that stream from another standby use no slot here, which must not keep WAL for ever.
+    revoke_slots(ops, &work.taken_out).await?;
+    // Members that stream from another standby use no slot here, which must not keep WAL forever.
     ops.session.slots().advance(&work.reached).await?;
     if checkpoint {
         let wal = ops.postgres.wal();
@@ -177,11 +178,11 @@ pub(super) async fn maintain_primary(
         ops.session.checkpoint().await?;
         return Ok(LogicalSlots::default());
     }
-    Ok(permanent_slots::keep_on_primary(ops, &work).await)
+    Ok(permanent_slots::maintain_on_primary(ops, &work).await)
 }
 
 /// Drops the slots of removed members, which ends their streams.
-async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failure> {
+async fn revoke_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failure> {
     if gone.is_empty() {
         return Ok(());
     }
@@ -197,13 +198,13 @@ async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failur
 }
 
 /// Keeps slots for the members that would need them if this standby were promoted. Drops the others: slots left from its
-/// time as primary would retain WAL for ever.
+/// time as primary would retain WAL forever.
 pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
     let own = ops.session.slots();
     own.remove(&work.slots.drop, &work.slots.keep).await?;
     own.ensure_on_standby(&work.slots.keep).await?;
     own.advance(&work.reached).await?;
-    permanent_slots::keep_in_step(ops, &work).await
+    permanent_slots::sync_on_standby(ops, &work).await
 }
 
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A

@@ -8,7 +8,7 @@ use crate::conf::write::origins;
 use crate::datadir::control;
 use crate::datadir::restore_dir::{COMPLETE, CopyDir};
 use crate::private::server::{Ending, PORT, PrivateServer};
-use crate::sql::session::{refused, words};
+use crate::sql::session::{error_message, refused};
 use crate::{InstanceKind, PostgresError, files, stall};
 use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestorePlan, RestoredCopy, Revision,
@@ -141,9 +141,10 @@ impl BackupCopy {
 
     /// Restores the files of a backup. Files that the directory already has are compared by checksum, and reused.
     pub async fn restore(&self, label: &str, mode: RestoreMode) -> Result<(), Failure> {
-        let spaces = match mode.replaces_data() {
-            true => Some(self.repository.tablespaces(label).await?),
-            false => None,
+        let spaces = if mode.replaces_data() {
+            Some(self.repository.tablespaces(label).await?)
+        } else {
+            None
         };
         let prepare = move |dir: &CopyDir| {
             dir.open()?;
@@ -179,10 +180,11 @@ impl BackupCopy {
     /// Configures the recovery of its files. `parameters` are the cluster's.
     pub async fn configure(
         &self,
-        order: &CopyOrder,
+        spec: &CopyOrder,
         parameters: &BTreeMap<String, String>,
     ) -> Result<(), Failure> {
-        let (plan, attempt) = (&order.plan, order.attempt);
+        let plan = &spec.plan;
+        let attempt = spec.attempt;
         // The file isolates it too, in case it is started manually.
         let isolation = self.server.kind.isolation(self.server.postgres.version().major);
         let mut settings: BTreeMap<_, _> = isolation
@@ -283,11 +285,13 @@ impl BackupCopy {
                 || why.contains("\" does not exist") && why.starts_with("directory")
             {
                 transient!(
-                    "a tablespace was created between the backup and the target. Hint: choose a target before that, or a time or LSN after the next backup"
+                    "a tablespace was created between the backup and the target. Hint: choose a target \
+                     before that, or a time or LSN after the next backup"
                 )
             } else if why.contains("maximum number of prepared transactions") {
                 transient!(
-                    "the WAL has more prepared transactions than the copy allows. Hint: raise max_prepared_transactions with `matriarch edit-config`, and repeat the command"
+                    "the WAL has more prepared transactions than the copy allows. Hint: raise \
+                     max_prepared_transactions with `matriarch edit-config`, and repeat the command"
                 )
             } else if exit.was_interrupted
                 || ["No space left", "memory", "signal", "could not access file"]
@@ -305,9 +309,9 @@ impl BackupCopy {
     ///
     /// # Errors
     /// It is not on the reserved timeline.
-    pub async fn settle(&self, order: &CopyOrder) -> Result<Fork, Failure> {
+    pub async fn settle(&self, spec: &CopyOrder) -> Result<Fork, Failure> {
         let read = |dir: &CopyDir| {
-            let timeline = control::read(dir.postgres.programs(), &dir.data())?.timeline;
+            let timeline = control::read(dir.postgres.binaries(), &dir.data())?.timeline;
             dir.postgres
                 .wal()
                 .settle_history(&dir.data().join("pg_wal"), timeline)
@@ -316,20 +320,21 @@ impl BackupCopy {
             .on_disk(read)
             .await?
             .ok_or_else(|| transient!("the copy has not begun a timeline"))?;
-        if let Some(reserved) = order
+        if let Some(reserved) = spec
             .attempt
             .reserved
             .filter(|reserved| *reserved != fork.timeline)
         {
             return Err(permanent!(
-                "the archive has a timeline {reserved} of another server. Hint: repeat the command, and set archive_mode=off on servers restored from backups"
+                "the archive has a timeline {reserved} of another server. Hint: repeat the command, and \
+                 set archive_mode=off on servers restored from backups"
             ));
         }
         // After a rollback they are still waiting for their transaction manager.
-        if order.id.1 == CopyKind::Restored {
+        if spec.id.1 == CopyKind::Restored {
             self.roll_back_prepared().await?;
         }
-        if order.plan.port.is_some() {
+        if spec.plan.port.is_some() {
             self.set_passwords().await?;
         }
         Ok(fork)
@@ -348,7 +353,7 @@ impl BackupCopy {
         self.run_server(transient!("the copy is incomplete"), work, Ending::Shutdown)
             .await?;
         let control = self
-            .on_disk(|dir| control::read(dir.postgres.programs(), &dir.data()))
+            .on_disk(|dir| control::read(dir.postgres.binaries(), &dir.data()))
             .await?;
         if control.state == "shut down" {
             Ok(())
@@ -429,16 +434,19 @@ impl BackupCopy {
                 .run("install amcheck", install)
                 .await
                 .map_err(|why| transient!("{why}. Hint: install PostgreSQL's contrib modules"))?;
-            let judge = |why: tokio_postgres::Error| match why
-                .code()
-                .is_some_and(|code| code.code().starts_with("XX") || code.code() == "58P01")
-            {
-                true => permanent!("database {database} is damaged: {}", words(&why)),
-                false => transient!("could not check database {database}: {}", words(&why)),
+            let classify = |why: tokio_postgres::Error| {
+                if why
+                    .code()
+                    .is_some_and(|code| code.code().starts_with("XX") || code.code() == "58P01")
+                {
+                    permanent!("database {database} is damaged: {}", error_message(&why))
+                } else {
+                    transient!("could not check database {database}: {}", error_message(&why))
+                }
             };
-            client.batch_execute(CHECK_INDEXES).await.map_err(judge)?;
+            client.batch_execute(CHECK_INDEXES).await.map_err(classify)?;
             if self.repository.postgres.version().major >= 14
-                && let Some(row) = client.query_opt(CHECK_TABLES, &[]).await.map_err(judge)?
+                && let Some(row) = client.query_opt(CHECK_TABLES, &[]).await.map_err(classify)?
             {
                 return Err(permanent!(
                     "database {database} is damaged: {}",
@@ -455,9 +463,11 @@ fn configure(
     mut settings: BTreeMap<String, String>,
     attempt: RestoreAttempt,
 ) -> Result<(), PostgresError> {
-    let (postgres, data, owner) = (&dir.postgres, dir.data(), dir.postgres.owner());
+    let postgres = &dir.postgres;
+    let data = dir.data();
+    let owner = dir.postgres.owner();
     dir.open()?;
-    let control = control::read(postgres.programs(), &data)?;
+    let control = control::read(postgres.binaries(), &data)?;
     for name in ["max_prepared_transactions", "max_locks_per_transaction"] {
         // The value may have been raised after the backup.
         settings.entry(name.to_owned()).or_insert_with(|| {

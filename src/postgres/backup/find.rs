@@ -116,7 +116,8 @@ impl Repository {
             .await?;
         let mut back = 0;
         loop {
-            let (from, mut search) = (Lsn(guess.0.saturating_sub(back)).max(first), TimeSearch::new(us));
+            let from = Lsn(guess.0.saturating_sub(back)).max(first);
+            let mut search = TimeSearch::new(us);
             let read = |part: Read<'_>| {
                 if let Read::Line(line) = part {
                     search.feed(line);
@@ -148,10 +149,8 @@ impl Repository {
         since_s: u64,
     ) -> Result<Lsn, Failure> {
         let size = catalog.segment;
-        let (mut low, mut high) = (
-            backup.wal.start.0 / size,
-            catalog.reach(backup.wal.start).0 / size,
-        );
+        let mut low = backup.wal.start.0 / size;
+        let mut high = catalog.reach(backup.wal.start).0 / size;
         while low < high {
             let middle = low.midpoint(high);
             match self
@@ -172,7 +171,8 @@ impl Repository {
         start: Lsn,
         mut each: impl FnMut(Read<'_>) -> bool + Send,
     ) -> Result<(), Failure> {
-        let (size, end) = (catalog.segment, catalog.reach(start));
+        let size = catalog.segment;
+        let end = catalog.reach(start);
         let scratch = files::Temporary(
             self.config
                 .dir
@@ -180,7 +180,9 @@ impl Repository {
         );
         files::make_private_dir(&scratch.0, self.postgres.owner())?;
         // The last record that was read. Each batch begins with it, because the next one may continue in a later segment.
-        let (mut last, mut fetched, mut continues) = (None, start.0, true);
+        let mut last = None;
+        let mut fetched = start.0;
+        let mut continues = true;
         while continues && fetched < end.0 {
             let from = last.unwrap_or(start);
             let until = (fetched + (fetched - start.0).min(BATCH).max(size)).min(end.0);
@@ -192,7 +194,8 @@ impl Repository {
             }
             let read = |line: &str| {
                 if let Some((.., at, _)) = record(line).filter(|(.., at, _)| Some(*at) > last) {
-                    (last, continues) = (Some(at), each(Read::Line(line)));
+                    last = Some(at);
+                    continues = each(Read::Line(line));
                 }
             };
             let program = waldump(&scratch.0, catalog.timeline, from.0..until, size, false).env("TZ", "UTC");
@@ -201,7 +204,7 @@ impl Repository {
             } else {
                 program
             };
-            let outcome = self.postgres.programs().watch(program, read, |_| ()).await?;
+            let outcome = self.postgres.binaries().watch(program, read, |_| ()).await?;
             // It fails at a record that continues after the batch.
             let is_at_end = ["could not find file", "could not find a valid record"]
                 .iter()
@@ -239,12 +242,13 @@ impl Repository {
             std::fs::read(&path).map_err(PostgresError::file("read the file", &path))
         };
         let bytes = files::run_blocking(read).await?;
-        match bytes.len() as u64 == catalog.segment {
-            true => Ok(bytes),
-            false => Err(transient!(
+        if bytes.len() as u64 == catalog.segment {
+            Ok(bytes)
+        } else {
+            Err(transient!(
                 "{UNREADABLE}: segment {} is truncated",
                 catalog.segment_name(at)
-            )),
+            ))
         }
     }
 }

@@ -47,7 +47,8 @@ impl Repository {
     pub async fn restore_standby(
         &self,
         from: &Endpoint,
-        (system_id, timeline): (Option<u64>, Timeline),
+        system_id: Option<u64>,
+        timeline: Timeline,
     ) -> Result<(), Failure> {
         self.configure().await?;
         let stanza = self
@@ -66,13 +67,11 @@ impl Repository {
             .get(&format!("pg_wal/{}", WalFile::History(timeline).name(0)))
             .cloned()
             .unwrap_or_default();
-        (catalog.timeline, catalog.ancestors) = (
-            timeline,
-            String::from_utf8_lossy(&history)
-                .lines()
-                .filter_map(history_line)
-                .collect(),
-        );
+        catalog.timeline = timeline;
+        catalog.ancestors = String::from_utf8_lossy(&history)
+            .lines()
+            .filter_map(history_line)
+            .collect();
         let backup = catalog
             .usable()
             .next_back()
@@ -172,7 +171,8 @@ impl Repository {
     pub async fn source(&self, target: &RecoveryTarget) -> Result<(Stanza, Catalog), Failure> {
         self.configure().await?;
         self.check_version().await?;
-        let (name, major) = (self.config.identity(), self.postgres.version().major.to_string());
+        let name = self.config.identity();
+        let major = self.postgres.version().major.to_string();
         let stanza = self.stanza().await?.ok_or_else(|| {
             permanent!("{name} has no backups. Hint: check backup.repository and backup.stanza")
         })?;
@@ -287,7 +287,8 @@ impl Repository {
 impl RestoredBackup {
     /// Recovers it, once the configuration files have the recovery parameters.
     pub async fn recover(self, progress: tokio::sync::watch::Sender<Option<String>>) -> Result<(), Failure> {
-        let (wal, (end, unreached)) = (self.postgres.wal(), self.required);
+        let wal = self.postgres.wal();
+        let (end, unreached) = self.required;
         wal.skip_timelines(&wal.dir(), self.source, self.reserved)?;
         self.postgres.recover(progress).await?;
         let fork = wal.settle_history(&wal.dir(), self.reserved)?;

@@ -1,7 +1,7 @@
 //! Runs pgBackRest on the repository. The daemon never opens a file there itself, so storage that hangs blocks only a child process.
 
 use crate::datadir::external_dirs::ExternalDir;
-use crate::run::{Program, Programs};
+use crate::run::{Binaries, Program};
 use crate::sql::session::parse_lsn;
 use crate::wal::timelines::{history_line, history_path};
 use crate::{Postgres, PostgresError, Session, Tablespace, files};
@@ -35,7 +35,7 @@ const ANNOTATION: &str = "matriarch";
 const CONFIGURATION: &str = "matriarch-configuration";
 /// Held by the commands that take pgBackRest's backup lock, which fail instead of waiting for it.
 static WRITING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-/// Parts of pgBackRest's errors that say nothing about the contents of the repository.
+/// Parts of pgBackRest's errors that are unrelated to the contents of the repository.
 const OUTAGES: [&str; 12] = [
     "HostConnectError",
     "ServiceError",
@@ -99,7 +99,8 @@ impl Repository {
 
     /// Writes pgbackrest.conf, with which pgBackRest alone can restore the cluster.
     pub async fn configure(&self) -> Result<(), PostgresError> {
-        let (config, setup) = (self.config.clone(), self.postgres.setup());
+        let config = self.config.clone();
+        let setup = self.postgres.setup();
         let mut options = config.options.clone();
         for (option, name) in [("lock-path", "lock"), ("spool-path", "spool")] {
             options
@@ -118,7 +119,8 @@ impl Repository {
         for (option, value) in options {
             let _ = writeln!(text, "{option}={value}");
         }
-        let (path, user) = (setup.data_dir.display(), &setup.superuser.username);
+        let path = setup.data_dir.display();
+        let user = &setup.superuser.username;
         let _ = writeln!(
             text,
             "\n[{}]\npg1-path={path}\npg1-port={}\npg1-user={user}\npg1-database={}",
@@ -159,7 +161,8 @@ impl Repository {
             .filter(|dir| dir.starts_with('/'));
         let socket = socket.ok_or_else(|| {
             transient!(
-                "pgBackRest requires a running server with a Unix socket. Hint: check unix_socket_directories"
+                "pgBackRest requires a running server with a Unix socket. Hint: check \
+                 unix_socket_directories"
             )
         })?;
         let password = self
@@ -181,13 +184,13 @@ impl Repository {
     /// Runs a command and passes on each line of its output.
     pub(super) async fn run(&self, program: Program, output: impl FnMut(&str) + Send) -> Result<(), Failure> {
         let names = [(PROGRAM.to_owned(), self.config.binary.display().to_string())].into();
-        let programs = Programs {
+        let binaries = Binaries {
             names,
-            ..self.postgres.programs().clone()
+            ..self.postgres.binaries().clone()
         };
         let mut first = None;
         let errors = |line: &str| read_error(&mut first, line);
-        let outcome = programs.watch(program, output, errors).await?;
+        let outcome = binaries.watch(program, output, errors).await?;
         if outcome.success {
             return Ok(());
         }
@@ -206,9 +209,10 @@ impl Repository {
         if why.contains("is not later than latest backup label") {
             why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; see Clocks in docs/backup.md";
         }
-        match OUTAGES.iter().any(|outage| why.contains(outage)) {
-            true => transient!("{what}: {why}"),
-            false => permanent!("{what}: {why}"),
+        if OUTAGES.iter().any(|outage| why.contains(outage)) {
+            transient!("{what}: {why}")
+        } else {
+            permanent!("{what}: {why}")
         }
     }
 
@@ -226,8 +230,8 @@ impl Repository {
             .fold(message.to_owned(), |text, secret| {
                 text.replace(secret.reveal(), matriarch_core::config::STARS)
             });
-        let words = masked.replace(char::is_control, " ");
-        words
+        let cleaned = masked.replace(char::is_control, " ");
+        cleaned
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ")
@@ -249,10 +253,8 @@ impl Repository {
     }
 
     pub(super) fn copy_control_file(&self) -> Result<(), PostgresError> {
-        let (from, dir) = (
-            self.postgres.data_dir().join("global/pg_control"),
-            self.identity_dir().join("global"),
-        );
+        let from = self.postgres.data_dir().join("global/pg_control");
+        let dir = self.identity_dir().join("global");
         let fresh = files::Temporary(dir.join(matriarch_base::clock::boot_ns().to_string()));
         let _as_owner = files::as_owner();
         std::fs::create_dir_all(&dir)
@@ -275,7 +277,8 @@ impl Repository {
         // The message of an error quotes the unreadable file.
         let all: Value = serde_json::from_str(&text.replace(char::is_control, " ")).unwrap_or_default();
         let info = all.get(0).unwrap_or(&Value::Null);
-        let (name, message) = (self.config.identity(), self::text(info, "/repo/0/status/message"));
+        let name = self.config.identity();
+        let message = self::text(info, "/repo/0/status/message");
         match number(info, "/status/code") {
             // The stanza has no directory, or no data.
             Some(1 | 3) => Ok(None),
@@ -287,7 +290,8 @@ impl Repository {
                 .any(|error| text.contains(error)) =>
             {
                 Err(permanent!(
-                    "could not decrypt or parse the files of {name}. Hint: set backup.passphrase as it was when the stanza was created; if it is, the stanza's info files may be damaged"
+                    "could not decrypt or parse the files of {name}. Hint: set backup.passphrase as it \
+                     was when the stanza was created; if it is, the stanza's info files may be damaged"
                 ))
             }
             _ => Err(transient!(
@@ -338,11 +342,12 @@ impl Repository {
         }
         catalog.ancestors = text.lines().filter_map(history_line).collect();
         // The file of a skipped number is empty. That of a version's first timeline has a comment, but no ancestors.
-        match text.is_empty() && timeline > Timeline(1) {
-            true => Err(transient!(
+        if text.is_empty() && timeline > Timeline(1) {
+            Err(transient!(
                 "neither this member nor the repository has the history of timeline {timeline}"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -387,14 +392,13 @@ impl Repository {
         let _writing = WRITING.lock().await;
         // Timelines that began before archiving did have no history file in the archive, and recovery needs it. To find the latest
         // one it needs the skipped numbers too, but the highest number must never have an empty file.
-        let (wal, parent) = (
-            self.postgres.wal(),
-            catalog
-                .ancestors
-                .last()
-                .map_or(catalog.timeline, |(parent, _)| *parent),
-        );
-        let (dir, current) = (wal.dir(), catalog.timeline);
+        let wal = self.postgres.wal();
+        let parent = catalog
+            .ancestors
+            .last()
+            .map_or(catalog.timeline, |(parent, _)| *parent);
+        let dir = wal.dir();
+        let current = catalog.timeline;
         self.postgres
             .blocking(move |_| wal.skip_timelines(&wal.dir(), parent, current))
             .await?;
@@ -489,9 +493,10 @@ impl Repository {
 
     /// When a segment or a history file was archived, seconds since 1970; `None` if the repository does not have it.
     pub async fn archived_at(&self, stanza: &Stanza, segment: &str) -> Result<Option<u64>, Failure> {
-        let (below, suffix) = match segment.ends_with(".history") {
-            true => ("", ""),
-            false => (segment.get(..16).unwrap_or_default(), "-[0-9a-f]+(\\.[a-z0-9]+)?"),
+        let (below, suffix) = if segment.ends_with(".history") {
+            ("", "")
+        } else {
+            (segment.get(..16).unwrap_or_default(), "-[0-9a-f]+(\\.[a-z0-9]+)?")
         };
         let dir = self.archive_path(stanza, below);
         let list = self.command("repo-ls", SHORT).args([
@@ -520,7 +525,8 @@ impl Repository {
     /// The tablespaces of a backup, with their directories on the node that took it.
     pub(super) async fn tablespaces(&self, label: &str) -> Result<Vec<Tablespace>, Failure> {
         // Old versions show the details of a backup only as text: `name (16384) => /srv/fast`.
-        let (mut spaces, mut is_listed) = (Vec::new(), false);
+        let mut spaces = Vec::new();
+        let mut is_listed = false;
         let read = |line: &str| {
             let space = line
                 .split_once(") => ")
@@ -574,7 +580,8 @@ impl Repository {
         let Some(wal) = layout.iter().find(|part| part.oid().is_none()) else {
             return Ok(());
         };
-        let (link, place) = (data.join(&wal.link), wal.place.clone());
+        let link = data.join(&wal.link);
+        let place = wal.place.clone();
         let relink = move |postgres: &Postgres| {
             files::remove(&link)?;
             files::remove_tree(&place)?;
@@ -634,7 +641,7 @@ fn supports(text: &str, major: u32) -> Result<(), Failure> {
 /// Whether a pgBackRest on the search path supports the PostgreSQL that is used by default; blocking.
 pub fn has_pgbackrest() -> bool {
     let output = std::process::Command::new(PROGRAM).arg("version").output();
-    let postgres = crate::binaries::programs(None, &BTreeMap::new());
+    let postgres = crate::binaries::locate(None, &BTreeMap::new());
     output
         .ok()
         .zip(postgres.ok())

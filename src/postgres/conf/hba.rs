@@ -34,12 +34,15 @@ pub fn expand_members<'a>(lines: &[String], hosts: impl IntoIterator<Item = &'a 
                 .all(|c| c.is_ascii_alphanumeric() || ".:-_".contains(c))
     };
     let addresses: BTreeSet<String> = hosts.into_iter().filter(is_host).map(address).collect();
-    let expand = |line: &String| match line.contains(MEMBERS) {
-        true => addresses
-            .iter()
-            .map(|address| line.replace(MEMBERS, address))
-            .collect(),
-        false => vec![line.clone()],
+    let expand = |line: &String| {
+        if line.contains(MEMBERS) {
+            addresses
+                .iter()
+                .map(|address| line.replace(MEMBERS, address))
+                .collect()
+        } else {
+            vec![line.clone()]
+        }
     };
     lines.iter().flat_map(expand).collect()
 }
@@ -157,7 +160,8 @@ impl ConfFiles {
 
     fn find_lockout(&self, change: &HbaChange) -> Result<Option<String>, PostgresError> {
         let setup = self.postgres.setup();
-        let (old, new) = (self.hba()?, super::write::lines_of(&change.lines));
+        let old = self.hba()?;
+        let new = super::write::lines_of(&change.lines);
         let is_on = |ssl: &str| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str());
         let had_ssl = self.value("ssl").ok().flatten().is_none_or(|ssl| is_on(&ssl));
         let has_ssl = change.ssl.as_deref().map_or(had_ssl, is_on);
@@ -214,12 +218,23 @@ impl ConfFiles {
         };
         let is_locked_out =
             |client: &Client<'_>| client.may_connect(&old, &before) && !client.may_connect(&new, &server);
-        Ok(clients.iter().find(|(_, client)| is_locked_out(client)).map(|(who, client)| {
-            if client.may_connect(&new, &before) {
-                return format!("turning ssl off would lock out {who}. Hint: first change these rules and sslmode so that they do not require SSL");
-            }
-            format!("these rules would lock out {who} (user \"{}\"). Hint: insert a rule such as '{}' before them", client.login.username, client.rule(&server))
-        }))
+        Ok(clients
+            .iter()
+            .find(|(_, client)| is_locked_out(client))
+            .map(|(who, client)| {
+                if client.may_connect(&new, &before) {
+                    return format!(
+                        "turning ssl off would lock out {who}. Hint: first change these rules and sslmode \
+                     so that they do not require SSL"
+                    );
+                }
+                format!(
+                    "these rules would lock out {who} (user \"{}\"). Hint: insert a rule such as '{}' \
+                 before them",
+                    client.login.username,
+                    client.rule(&server)
+                )
+            }))
     }
 }
 
@@ -375,7 +390,8 @@ impl Client<'_> {
 
     /// A rule that admits this client.
     fn rule(&self, server: &Server) -> String {
-        let (user, database) = (&self.login.username, self.database.unwrap_or("replication"));
+        let user = &self.login.username;
+        let database = self.database.unwrap_or("replication");
         let method = match (&self.login.password, self.origins.first()) {
             (Some(_), _) => "scram-sha-256",
             _ if self.login.options.contains_key("sslcert")
@@ -450,7 +466,8 @@ fn match_name(word: &str, name: &str) -> Match {
 /// The fields of each rule, with their quotes. A list is one field, even with spaces after its commas.
 fn fields(text: &str) -> Vec<Vec<String>> {
     let split = |line: &str| {
-        let (mut fields, mut is_quoted) = (vec![String::new()], false);
+        let mut fields = vec![String::new()];
+        let mut is_quoted = false;
         for c in line.chars() {
             is_quoted ^= c == '"';
             match fields.last_mut() {

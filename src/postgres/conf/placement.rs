@@ -7,7 +7,7 @@
 use crate::{ConfFiles, PostgresError, files};
 use std::path::PathBuf;
 
-/// The files that are backed up. The first is never restored from its backup: Matriarch writes it anew.
+/// The files that are backed up. The first is never restored from its backup: Matriarch regenerates it.
 const FILES: [&str; 4] = [
     "postgresql.conf",
     "postgresql.base.conf",
@@ -17,21 +17,24 @@ const FILES: [&str; 4] = [
 
 const HBA: &str = "pg_hba.conf";
 /// The last pg_hba.conf with which a server started.
-const GOOD_HBA: &str = "pg_hba.conf.good";
+const LAST_VALID_HBA: &str = "pg_hba.conf.good";
 
 impl ConfFiles {
     /// Restores missing configuration files from the data directory or its backups.
     pub(crate) fn restore(&self) -> Result<(), PostgresError> {
-        let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
-        let (data, config) = (&setup.data_dir, &setup.config_dir);
+        let setup = self.postgres.setup();
+        let owner = self.postgres.owner();
+        let data = &setup.data_dir;
+        let config = &setup.config_dir;
         if setup.has_separate_config_dir() && !files::exists(config) {
             files::make_private_dir(config, owner)?;
         }
         for name in FILES {
             let place = config.join(name);
-            let (made, kept) = (data.join(name), data.join(format!("{name}.backup")));
+            let made = data.join(name);
+            let kept = data.join(format!("{name}.backup"));
             if !files::exists(&place) {
-                // postgresql.conf is written anew; its backup must not be taken for the operator's file.
+                // postgresql.conf is regenerated; its backup must not be taken for the operator's file.
                 let lost = match files::read(&made)? {
                     Some(text) => Some(text),
                     None if name != "postgresql.conf" => files::read(&kept)?,
@@ -62,16 +65,16 @@ impl ConfFiles {
     }
 
     /// Saves a copy of the pg_hba.conf with which the server has just started. Call it only if the file is the operator's own.
-    pub fn keep_good_hba(&self) -> Result<(), PostgresError> {
+    pub fn save_valid_hba(&self) -> Result<(), PostgresError> {
         let config = &self.postgres.setup().config_dir;
         let Some(text) = files::read(&config.join(HBA))? else {
             return Ok(());
         };
-        files::replace_changed(&config.join(GOOD_HBA), &text, self.postgres.owner()).map(drop)
+        files::replace_changed(&config.join(LAST_VALID_HBA), &text, self.postgres.owner()).map(drop)
     }
 
     /// The path of that copy, if there is one.
-    pub fn good_hba(&self) -> Option<PathBuf> {
-        Some(self.postgres.setup().config_dir.join(GOOD_HBA)).filter(|path| path.exists())
+    pub fn last_valid_hba(&self) -> Option<PathBuf> {
+        Some(self.postgres.setup().config_dir.join(LAST_VALID_HBA)).filter(|path| path.exists())
     }
 }

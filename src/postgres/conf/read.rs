@@ -1,4 +1,4 @@
-//! Reads the configuration of an existing database cluster: which files its server uses, and what they say.
+//! Reads the configuration of an existing database cluster: which files its server uses, and their settings.
 
 use super::{syntax, write};
 use crate::files::is_same_path;
@@ -28,7 +28,7 @@ impl ConfFiles {
             .args(["-C", name, "-D"])
             .arg(dir)
             .arg(format!("--config-file={}", file.display()));
-        let output = self.postgres.programs().output(program)?;
+        let output = self.postgres.binaries().output(program)?;
         Ok(output.trim().to_owned())
     }
 
@@ -46,7 +46,8 @@ impl ConfFiles {
         }
         let shown = theirs.parent().unwrap_or(&theirs).display().to_string();
         Err(PostgresError::Misconfigured(format!(
-            "postgresql.config_dir: the PostgreSQL server in {} reads {}, not {}. Hint: set postgresql.config_dir: {shown}",
+            "postgresql.config_dir: the PostgreSQL server in {} reads {}, not {}. Hint: set \
+             postgresql.config_dir: {shown}",
             self.postgres.data_dir().display(),
             theirs.display(),
             ours.display()

@@ -59,7 +59,7 @@ const USUAL_FILES: [&str; 2] = ["server.crt", "server.key"];
 /// A valid rule with which the server continues to the next check; only its own user can reach its socket.
 const ALLOW_LOCAL: &str = "local all all trust";
 /// How many errors of a file are reported.
-const MAX_MISTAKES: usize = 3;
+const MAX_ERRORS: usize = 3;
 
 /// The configuration to test.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -76,7 +76,7 @@ pub struct Trial {
     pub from_nothing: bool,
 }
 
-/// The errors that prevent a server from starting, one sentence each.
+/// The errors that prevent a server from starting, one message each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartProblems {
     /// The rejected parameters.
@@ -197,10 +197,11 @@ impl StartCheck {
             ];
             let program = Program::new("initdb", DEADLINE).args(plain);
             let program = program.arg(&made);
-            self.postgres.programs().run(program).await?;
+            self.postgres.binaries().run(program).await?;
             source = made;
         }
-        let (check, asked) = (self.clone(), trial.clone());
+        let check = self.clone();
+        let asked = trial.clone();
         let prepare = move || {
             let mut place = place;
             let tried = check.prepare(&mut place, &source, &asked)?;
@@ -216,7 +217,7 @@ impl StartCheck {
         }
         let mut stderr = Vec::new();
         let keep = |line: &str| stderr.push(line.to_owned());
-        self.postgres.programs().watch(program, |_| (), keep).await?;
+        self.postgres.binaries().watch(program, |_| (), keep).await?;
         read(&stderr, &tried)
     }
 
@@ -246,7 +247,8 @@ impl StartCheck {
             .iter()
             .filter(|name| files::exists(&source.join(name)))
         {
-            let (from, to) = (source.join(name), place.dir.join(name));
+            let from = source.join(name);
+            let to = place.dir.join(name);
             files::link(&from, &to)?;
         }
         let mut parameters = trial.parameters.clone();
@@ -351,8 +353,8 @@ fn overrides(dir: &Path, tried: &TriedFiles, whole: bool) -> Vec<(&'static str, 
 /// Determines the result of the test from the server's messages.
 fn read(stderr: &[String], tried: &TriedFiles) -> Result<Option<Fault>, PostgresError> {
     let fatal = stderr.iter().find_map(|line| line.strip_prefix("FATAL:  "));
-    let hba = mistakes(stderr, &tried.hba);
-    let ident = mistakes(stderr, &tried.ident);
+    let hba = errors(stderr, &tried.hba);
+    let ident = errors(stderr, &tried.ident);
     match fatal {
         Some(fatal) if fatal.contains("pg_wal") => Ok(ident.map(Fault::Ident)),
         Some(fatal) if fatal.starts_with("could not load") && fatal.contains("hba") => {
@@ -368,7 +370,7 @@ fn read(stderr: &[String], tried: &TriedFiles) -> Result<Option<Fault>, Postgres
 }
 
 /// The errors that the server reports for this file, with their lines.
-fn mistakes(stderr: &[String], file: &TriedFile) -> Option<String> {
+fn errors(stderr: &[String], file: &TriedFile) -> Option<String> {
     let path = format!("\"{}\"", file.path.display());
     let mut found: Vec<String> = Vec::new();
     let mut message = "";
@@ -405,7 +407,7 @@ fn mistakes(stderr: &[String], file: &TriedFile) -> Option<String> {
             (None, _) => about.to_owned(),
         });
     }
-    found.truncate(MAX_MISTAKES);
+    found.truncate(MAX_ERRORS);
     (!found.is_empty()).then(|| found.join("; "))
 }
 
@@ -448,8 +450,8 @@ mod tests {
             ),
             ident: file("/c/ident", "m /foo\n"),
         };
-        let words = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
-        let refused = words(
+        let to_lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
+        let refused = to_lines(
             "LOG:  starting PostgreSQL 15.18\n\
              LOG:  invalid authentication method \"sram\"\n\
              CONTEXT:  line 2 of configuration file \"/c/hba\"\n\
@@ -460,10 +462,10 @@ mod tests {
              CONTEXT:  line 4 of configuration file \"/c/hba\"\n\
              FATAL:  could not load pg_hba.conf",
         );
-        let why = "line 2, 'host all all all sram': invalid authentication method \"sram\"; line 4: authentication method \
-                   \"ldap\" requires argument \"ldapserver\" to be set";
+        let why = "line 2, 'host all all all sram': invalid authentication method \"sram\"; line 4: \
+             authentication method \"ldap\" requires argument \"ldapserver\" to be set";
         assert_eq!(read(&refused, &tried).unwrap(), Some(Fault::Hba(why.to_owned())));
-        let mapped = words(
+        let mapped = to_lines(
             "LOG:  missing entry in file \"/c/ident\" at end of line 1\n\
              FATAL:  required WAL directory \"pg_wal\" does not exist\n\
              LOG:  startup process (PID 7) exited with exit code 1",
@@ -489,7 +491,7 @@ mod tests {
             "LOG:  unknown option: hunter2",
             "CONTEXT:  line 1 of configuration file \"/hba\"",
         ];
-        let found = mistakes(
+        let found = errors(
             &stderr.map(str::to_owned),
             &file("/hba", "host a b all ldap ldapbindpw=my hunter2"),
         );

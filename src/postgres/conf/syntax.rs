@@ -25,7 +25,8 @@ impl Setting {
         else {
             return parts(&self.line).1.to_owned();
         };
-        let (mut value, mut rest) = (String::new(), quoted.chars().peekable());
+        let mut value = String::new();
+        let mut rest = quoted.chars().peekable();
         while let Some(next) = rest.next() {
             value.push(match next {
                 '\'' if rest.next_if_eq(&'\'').is_none() => break,

@@ -49,7 +49,7 @@ impl StartCheck {
             .collect();
         // The server checks names first and values in the next run; each run finds at least one more error or is the last.
         loop {
-            let found = self.vet_once(&left).await?;
+            let found = self.validate_once(&left).await?;
             if found.is_empty() {
                 refused.sort_by(|a, b| a.name.cmp(&b.name));
                 return Ok(refused);
@@ -61,21 +61,25 @@ impl StartCheck {
         }
     }
 
-    async fn vet_once(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Refused>, PostgresError> {
+    async fn validate_once(
+        &self,
+        parameters: &BTreeMap<String, String>,
+    ) -> Result<Vec<Refused>, PostgresError> {
         let text = syntax::lines(parameters);
         let file = memfd_file(&text).map_err(|why| Program::failed("postgres", why.to_string()))?;
         // `-D` is required, but the directory is not read.
         let mut program = Program::new("postgres", DEADLINE)
             .args(["-C", BUFFERS, "-D", "/", "--config-file=/dev/stdin"])
             .stdin(file);
-        for word in PLAIN_LOG_SETTINGS {
-            program = program.arg("-c").arg(word);
+        for setting in PLAIN_LOG_SETTINGS {
+            program = program.arg("-c").arg(setting);
         }
-        let (mut stderr, mut buffers) = (Vec::new(), None);
+        let mut stderr = Vec::new();
+        let mut buffers = None;
         let answer = |line: &str| buffers = line.trim().parse::<u64>().ok();
         let finished = self
             .postgres
-            .programs()
+            .binaries()
             .watch(program, answer, |line| stderr.push(line.to_owned()))
             .await?;
         if finished.success {
@@ -99,7 +103,8 @@ impl StartCheck {
 /// An error message if `wanted` bytes exceed the `there` bytes of memory.
 fn exceeds_memory(wanted: u64, there: u64) -> Option<String> {
     (wanted > there).then(|| {
-        let (wanted, there) = (wanted >> 20, there >> 20);
+        let wanted = wanted >> 20;
+        let there = there >> 20;
         format!("{wanted} MB exceeds the memory of this machine ({there} MB)")
     })
 }
@@ -166,16 +171,16 @@ mod tests {
             "FATAL:  configuration file \"/dev/stdin\" contains errors",
         ]
         .map(str::to_owned);
-        let told: Vec<String> = read(&stderr, &given)
+        let messages: Vec<String> = read(&stderr, &given)
             .into_iter()
             .map(|refused| format!("{}: {}", refused.name, refused.why))
             .collect();
         assert_eq!(
-            told,
+            messages,
             [
                 "timezone: invalid value for parameter \"TimeZone\": \"Mars\"",
-                "wal_level: invalid value for parameter \"wal_level\": \"foo\"; Available values: minimal, replica, \
-                 logical",
+                "wal_level: invalid value for parameter \"wal_level\": \"foo\"; Available values: \
+                 minimal, replica, logical",
                 "wrok_mem: unrecognized configuration parameter \"wrok_mem\"",
             ]
         );

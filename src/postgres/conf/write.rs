@@ -45,14 +45,16 @@ impl ConfFiles {
     }
 
     fn write_now(&self, conf: &ServerConf) -> Result<bool, PostgresError> {
-        let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
+        let setup = self.postgres.setup();
+        let owner = self.postgres.owner();
         let config = &setup.config_dir;
         check_names(conf.parameters.keys().chain(conf.recovery.keys()))?;
         setup.write_pgpass(owner)?;
         self.postgres.data().ensure_marker()?;
         self.postgres.wal().release_timelines()?;
         self.restore()?;
-        let (main, base) = (setup.main_conf(), config.join(BASE));
+        let main = setup.main_conf();
+        let base = config.join(BASE);
         if !files::exists(&base) && files::read(&main)?.is_some_and(|text| !text.starts_with(HEAD)) {
             files::rename(&main, &base)?;
         }
@@ -101,7 +103,8 @@ impl ConfFiles {
     /// The operator's configuration file, also before postgresql.conf includes it.
     pub(crate) fn operators_conf(&self) -> Result<Option<PathBuf>, PostgresError> {
         let setup = self.postgres.setup();
-        let (base, main) = (setup.config_dir.join(BASE), setup.main_conf());
+        let base = setup.config_dir.join(BASE);
+        let main = setup.main_conf();
         if let Some(custom) = &setup.custom_conf {
             return Ok(Some(setup.config_dir.join(custom)));
         }

@@ -66,16 +66,16 @@ impl NewData {
                 progress.send_replace(Some(percent));
             }
         };
-        let programs = self.postgres.programs();
-        let mut finished = programs.watch(program(), |_| (), show).await?;
-        // After a major upgrade this node may still have the programs of the former version.
+        let binaries = self.postgres.binaries();
+        let mut finished = binaries.watch(program(), |_| (), show).await?;
+        // After a major upgrade this node may still have the binaries of the former version.
         if let Some(major) = incompatible(&finished.last_lines) {
-            let dir = UpgradeData::of(&self.postgres).programs_of(major)?;
-            let programs = crate::run::Programs {
+            let dir = UpgradeData::of(&self.postgres).bin_dir_of(major)?;
+            let binaries = crate::run::Binaries {
                 dir,
-                ..programs.clone()
+                ..binaries.clone()
             };
-            finished = programs.watch(program(), |_| (), show).await?;
+            finished = binaries.watch(program(), |_| (), show).await?;
         }
         progress.send_replace(None);
         if !finished.success {
@@ -88,8 +88,10 @@ impl NewData {
 
     /// Creates the empty directory for a copy with these tablespaces, and chooses its external directories.
     pub(crate) async fn stage(&self, spaces: &[Tablespace]) -> Result<(PathBuf, CopyLayout), PostgresError> {
-        let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
-        let (dir, target) = (&setup.real_data_dir(), self.staging().path().to_owned());
+        let setup = self.postgres.setup();
+        let owner = self.postgres.owner();
+        let dir = &setup.real_data_dir();
+        let target = self.staging().path().to_owned();
         setup.write_pgpass(owner)?;
         if !own_entries(dir)?.is_empty() {
             return Err(PostgresError::Misconfigured(format!(
@@ -127,8 +129,8 @@ impl NewData {
 }
 
 /// The major version of a server that this pg_basebackup cannot copy.
-fn incompatible(words: &str) -> Option<u32> {
-    let (_, version) = words.split_once("incompatible server version ")?;
+fn incompatible(message: &str) -> Option<u32> {
+    let (_, version) = message.split_once("incompatible server version ")?;
     let digits = version.split(|letter: char| !letter.is_ascii_digit()).next()?;
     digits.parse().ok()
 }
@@ -150,8 +152,8 @@ mod tests {
 
     #[test]
     fn the_required_version_is_parsed_from_the_pg_basebackup_error() {
-        let words = "pg_basebackup: error: incompatible server version 18.1 (Debian 18.1-1)";
-        assert_eq!(incompatible(words), Some(18));
+        let message = "pg_basebackup: error: incompatible server version 18.1 (Debian 18.1-1)";
+        assert_eq!(incompatible(message), Some(18));
         assert_eq!(incompatible("pg_basebackup: error: connection refused"), None);
     }
 

@@ -54,18 +54,20 @@ impl PgData {
                     DataDir::Incomplete(format!("{shown} has no PG_VERSION"))
                 } else {
                     DataDir::NotOurs(format!(
-                        "postgresql.data_dir: {shown} contains files that are not a PostgreSQL database cluster. Hint: empty it or \
-                         specify another directory"
+                        "postgresql.data_dir: {shown} contains files that are not a PostgreSQL database \
+                         cluster. Hint: empty it or specify another directory"
                     ))
                 },
             );
         };
-        let (theirs, ours) = (version.trim(), self.postgres.version().major);
+        let theirs = version.trim();
+        let ours = self.postgres.version().major;
         if theirs != ours.to_string() {
             return Ok(DataDir::NotOurs(format!(
-                "postgresql.data_dir: {shown} was initialized by PostgreSQL {theirs}, but the binaries in {} are version {ours}. \
-                 Hint: set postgresql.bin_dir to the binaries of version {theirs}",
-                self.postgres.programs().dir.display()
+                "postgresql.data_dir: {shown} was initialized by PostgreSQL {theirs}, but the binaries \
+                 in {} are version {ours}. Hint: set postgresql.bin_dir to the binaries of version \
+                 {theirs}",
+                self.postgres.binaries().dir.display()
             )));
         }
         let control = dir.join("global/pg_control");
@@ -88,7 +90,7 @@ impl PgData {
 
     /// Reads the control file; blocking.
     pub fn control(&self) -> Result<Control, PostgresError> {
-        control::read(self.postgres.programs(), self.postgres.data_dir())
+        control::read(self.postgres.binaries(), self.postgres.data_dir())
     }
 
     /// Whether the directory holds a database cluster, complete or not.
@@ -102,7 +104,7 @@ impl PgData {
     }
 
     /// Whether the data directory, or one that was moved aside, carries the marker of a cluster of this name. Data that is taken to
-    /// a cluster of another name begins anew there. If that cannot be determined, it counts as marked.
+    /// a cluster of another name is bootstrapped there. If that cannot be determined, it counts as marked.
     pub fn has_marker(&self) -> bool {
         let Ok(moved) = self.postgres.old_data().newest() else {
             return true;

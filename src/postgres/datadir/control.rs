@@ -1,6 +1,6 @@
 //! Reads the control file of a data directory with pg_controldata.
 
-use crate::run::{Program, Programs};
+use crate::run::{Binaries, Program};
 use crate::{Control, PostgresError};
 use matriarch_core::cluster::{STANDBY_MINIMUMS, Timeline};
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use std::time::Duration;
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Reads the control file of a data directory; blocking.
-pub(crate) fn read(programs: &Programs, dir: &Path) -> Result<Control, PostgresError> {
+pub(crate) fn read(binaries: &Binaries, dir: &Path) -> Result<Control, PostgresError> {
     let program = Program::new("pg_controldata", DEADLINE).arg("-D").arg(dir);
-    let output = programs.output(program)?;
+    let output = binaries.output(program)?;
     parse(&output)
 }
 

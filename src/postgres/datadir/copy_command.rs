@@ -57,7 +57,8 @@ impl NewData {
             Err(why) => Err(why),
         };
         if accepted.is_err() && !command.keep_data {
-            let (new_data, dir) = (self.postgres.new_data(), setup.real_data_dir());
+            let new_data = self.postgres.new_data();
+            let dir = setup.real_data_dir();
             files::run_blocking(move || new_data.remove_unfinished(&dir)).await?;
         }
         accepted

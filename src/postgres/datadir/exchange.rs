@@ -11,13 +11,14 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Two paths that change places, each with its inode before that; one may not exist.
+/// Two paths to exchange, each with its inode before that; one may not exist.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Swap([(PathBuf, Option<u64>); 2]);
 
 impl Swap {
     fn new(one: PathBuf, other: PathBuf) -> Result<Self, PostgresError> {
-        let (first, second) = (inode(&one)?, inode(&other)?);
+        let first = inode(&one)?;
+        let second = inode(&other)?;
         Ok(Self([(one, first), (other, second)]))
     }
 
@@ -61,7 +62,8 @@ pub struct Exchange(Vec<Vec<Swap>>);
 impl Exchange {
     /// Plans it. The member's links lead to the same places afterwards.
     pub(crate) fn plan(main: &Postgres, other: &Postgres) -> Result<Self, PostgresError> {
-        let (own, next) = (main.setup().real_data_dir(), other.data_dir());
+        let own = main.setup().real_data_dir();
+        let next = other.data_dir();
         let pairs = |one: &Path, another: &Path, names: [Vec<String>; 2]| {
             let names: BTreeSet<String> = names
                 .concat()
@@ -74,7 +76,8 @@ impl Exchange {
                 .collect::<Result<Vec<_>, _>>()
         };
         make_links_absolute(&own)?;
-        let (parts, mut outside) = (external_dirs(next)?, Vec::new());
+        let parts = external_dirs(next)?;
+        let mut outside = Vec::new();
         for base in external_dirs(&own)? {
             if let Some(part) = parts
                 .iter()
@@ -88,16 +91,17 @@ impl Exchange {
                 outside.push(Swap::new(own.join(&base.link), next.join(&part.link))?);
             }
         }
-        let mut inside = match next.starts_with(&own) {
-            true => pairs(
+        let mut inside = if next.starts_with(&own) {
+            pairs(
                 &own,
                 next,
                 [
                     files::names(&own)?.unwrap_or_default(),
                     files::names(next)?.unwrap_or_default(),
                 ],
-            )?,
-            false => vec![Swap::new(own.clone(), next.to_owned())?],
+            )?
+        } else {
+            vec![Swap::new(own.clone(), next.to_owned())?]
         };
         // The first stage has exchanged these two links by then.
         for Swap([(path, first), (_, second)]) in &mut inside {

@@ -152,11 +152,10 @@ impl ExternalDirs {
     /// same path.
     pub(super) fn move_aside(&self, root: &Path, purpose: Purpose) -> Result<(), PostgresError> {
         for part in external_dirs(root)? {
-            let (base_dir, own) = (self.base_dir(&part.place), self.of(root)?);
-            let (moved, new) = (
-                self.node_dir(&base_dir, purpose),
-                self.node_dir(&base_dir, Purpose::Staging),
-            );
+            let base_dir = self.base_dir(&part.place);
+            let own = self.of(root)?;
+            let moved = self.node_dir(&base_dir, purpose);
+            let new = self.node_dir(&base_dir, Purpose::Staging);
             // Only directories in use, or about to be used, are moved.
             if (part.place != base_dir && part.place != new) || own.other_server_using(&base_dir).is_some() {
                 continue;
@@ -303,7 +302,8 @@ impl ExternalDirs {
         }
         if let Some(name) = self.contents(part, place)?.first() {
             return refused(format!(
-                "contains {name}, which no data directory of this node references. Hint: remove it if it is no longer needed"
+                "contains {name}, which no data directory of this node references. Hint: remove it if \
+                 it is no longer needed"
             ));
         }
         Ok(self.node_dir(place, Purpose::Staging))
@@ -342,7 +342,8 @@ impl ExternalDirs {
     /// directory; blocking, some microseconds for each process.
     fn other_server_using(&self, place: &Path) -> Option<PathBuf> {
         let id = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
-        let (wanted, own) = (id(place)?, id(&self.postgres.setup().real_data_dir()));
+        let wanted = id(place)?;
+        let own = id(&self.postgres.setup().real_data_dir());
         // Every process of a server is checked, since any of them may exit meanwhile.
         for entry in fs::read_dir("/proc").ok()?.flatten() {
             let process = entry.path();
@@ -376,7 +377,8 @@ pub(crate) fn mapping(from: &str, to: &str) -> String {
 
 /// Splits `old=new` and removes the escapes; the second path is empty if there is only one.
 fn unescaped(value: &str) -> (String, String) {
-    let (mut from, mut to) = (String::new(), None::<String>);
+    let mut from = String::new();
+    let mut to = None::<String>;
     let mut rest = value.chars().peekable();
     while let Some(c) = rest.next() {
         let c = match c {

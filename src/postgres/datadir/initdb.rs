@@ -12,7 +12,8 @@ impl NewData {
     /// Creates the database cluster with these long options of initdb; returns its system identifier.
     pub async fn initdb(&self, options: &[String]) -> Result<u64, PostgresError> {
         let setup = self.postgres.setup();
-        let (superuser, place) = (&setup.superuser, setup.real_data_dir());
+        let superuser = &setup.superuser;
+        let place = setup.real_data_dir();
         // initdb requires an empty directory, and a mount point has a lost+found.
         let in_place = files::cannot_be_renamed(&place);
         let dir = if in_place {
@@ -68,7 +69,7 @@ impl NewData {
             }
         }
         let program = program.args(layout.options);
-        self.postgres.programs().run(program).await?;
+        self.postgres.binaries().run(program).await?;
         external_dirs.install(&dir)?;
         if in_place {
             self.staging().become_data_dir()?;

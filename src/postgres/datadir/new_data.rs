@@ -18,7 +18,8 @@ impl NewData {
 
     /// Removes an unfinished copy on a blocking thread; this may take a while.
     pub(super) async fn remove_staged(&self, staged: &Path) -> Result<(), PostgresError> {
-        let (external_dirs, staged) = (self.postgres.external_dirs(), staged.to_owned());
+        let external_dirs = self.postgres.external_dirs();
+        let staged = staged.to_owned();
         files::run_blocking(move || external_dirs.remove_copy(&staged)).await
     }
 
@@ -28,7 +29,7 @@ impl NewData {
     /// have none, an option can turn it off, and pg_rewind omits it if it has only run a crash recovery, which it does without fsync.
     pub(crate) async fn sync(&self, root: &Path) -> Result<(), PostgresError> {
         let program = Program::long("initdb").arg("-D").arg(root).arg("--sync-only");
-        self.postgres.programs().run(program).await?;
+        self.postgres.binaries().run(program).await?;
         let root = root.to_owned();
         files::run_blocking(move || {
             let parts = super::external_dirs::external_dirs(&root)?

@@ -21,7 +21,7 @@ const LARGEST: u64 = 1 << 20;
 /// How many levels of subdirectories are searched.
 const DEPTH: usize = 3;
 /// A directory with more entries holds data or logs, and is not searched.
-const MOST_ENTRIES: usize = 200;
+const MAX_ENTRIES: usize = 200;
 
 /// A preserved entry.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +81,10 @@ impl NodeFiles {
         let bytes = fs::read(&self.store).map_err(PostgresError::file("read the file", &self.store))?;
         let entries: Entries = serde_json::from_slice(&bytes).unwrap_or_else(|why| {
             let store = self.store.display();
-            tracing::error!("{store} is damaged: {why}. Hint: install this node's certificates in the data directory again");
+            tracing::error!(
+                "{store} is damaged: {why}. Hint: install this node's certificates in the data \
+                 directory again"
+            );
             Entries::new()
         });
         for (name, entry) in entries {
@@ -129,7 +132,7 @@ fn collect(root: &Path, name: &Path, depth: usize, found: &mut Entries) {
     let path = root.join(name);
     if path.is_dir() && !path.is_symlink() {
         let names = files::names(&path).ok().flatten().unwrap_or_default();
-        if depth > 0 && names.len() <= MOST_ENTRIES {
+        if depth > 0 && names.len() <= MAX_ENTRIES {
             names
                 .iter()
                 .for_each(|entry| collect(root, &name.join(entry), depth - 1, found));

@@ -15,8 +15,10 @@ impl OldData {
     /// Moves the data directory aside, or what an interrupted rewind left of it. Returns the newest directory of old data,
     /// which may be from an earlier attempt.
     pub fn move_aside(&self) -> Result<Option<PathBuf>, PostgresError> {
-        let (dir, dirs) = (self.postgres.setup().real_data_dir(), self.dirs());
-        let (rewinding, external_dirs) = (dirs.place(Purpose::Rewinding), self.postgres.external_dirs());
+        let dir = self.postgres.setup().real_data_dir();
+        let dirs = self.dirs();
+        let rewinding = dirs.place(Purpose::Rewinding);
+        let external_dirs = self.postgres.external_dirs();
         let next_to = |old: &_| {
             make_links_absolute(old)?;
             let last = self

@@ -1,6 +1,6 @@
 //! Recovers a restored backup in PostgreSQL's single-user mode, before the server of the new cluster starts.
 //!
-//! Nobody can connect meanwhile, and nothing is archived. The recovery always ends on a new timeline: data of the backup's origin
+//! No client can connect meanwhile, and nothing is archived. The recovery always ends on a new timeline: data of the backup's origin
 //! must not be taken for a standby's. The superuser gets the password of the node file, which the backup may not have.
 
 use crate::files::Temporary;
@@ -22,7 +22,7 @@ const SETTINGS: [&str; 5] = [
 const RESTORED: &str = "restored log file \"";
 
 impl Postgres {
-    /// Replays the log of a restored data directory as its configuration files say, then sets the superuser's password.
+    /// Replays the WAL of a restored data directory as its configuration files specify, then sets the superuser's password.
     /// `progress` receives the name of the newest segment.
     ///
     /// # Errors
@@ -36,7 +36,8 @@ impl Postgres {
         kind: InstanceKind,
         progress: watch::Sender<Option<String>>,
     ) -> Result<(), PostgresError> {
-        let (setup, owner) = (self.setup(), self.owner());
+        let setup = self.setup();
+        let owner = self.owner();
         let data_dir = setup.real_data_dir();
         files::remove_file(&data_dir.join("standby.signal"))?;
         files::remove_file(&data_dir.join("recovery.signal"))?;
@@ -54,7 +55,7 @@ impl Postgres {
             .arg(&setup.database)
             .stdin(stdin);
         let mut refusal = None;
-        let look = |line: &str| {
+        let on_line = |line: &str| {
             let restored = line
                 .split_once(RESTORED)
                 .and_then(|(_, rest)| rest.split_once('"'));
@@ -68,7 +69,7 @@ impl Postgres {
                 refusal.get_or_insert_with(|| why.to_owned());
             }
         };
-        let finished = self.programs().watch(program, |_| (), look).await?;
+        let finished = self.binaries().watch(program, |_| (), on_line).await?;
         progress.send_replace(None);
         match refusal {
             _ if !finished.success => Err(Program::failed("postgres", finished.last_lines)),
@@ -83,7 +84,8 @@ impl Postgres {
         let Some(password) = &superuser.password else {
             return String::new();
         };
-        let (role, password) = (escape_identifier(&superuser.username), escape_literal(password));
+        let role = escape_identifier(&superuser.username);
+        let password = escape_literal(password);
         format!(
             "CREATE ROLE {role}\nALTER ROLE {role} WITH SUPERUSER LOGIN PASSWORD {password} VALID UNTIL 'infinity'\n"
         )

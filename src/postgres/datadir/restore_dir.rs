@@ -10,7 +10,7 @@ use matriarch_core::cluster::{CopyId, Timeline};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The file that says that the member's former data has been moved here completely, and has not run since.
+/// The file that records that the member's former data has been moved here completely, and has not run since.
 const KEPT: &str = "kept";
 /// The file that describes a copy whose recovery is complete.
 pub(crate) const COMPLETE: &str = "complete.json";
@@ -105,7 +105,7 @@ impl CopyDir {
             && !files::try_exists(&self.postgres.data_dir().join(VERSION))?)
     }
 
-    /// Prepares it for a change: nothing runs in it, and nothing says that it is complete.
+    /// Prepares it for a change: nothing runs in it, and it is not marked as complete.
     pub(crate) fn open(&self) -> Result<(), PostgresError> {
         [COMPLETE, KEPT]
             .into_iter()
@@ -167,12 +167,16 @@ impl CopyDir {
                 place.unwrap_or(Path::new(recorded)).to_owned(),
             )
         };
-        let part = |(link, base): (String, PathBuf)| match base.is_dir() {
-            true => Ok(ExternalDir::new(link, base.join(self.side.part_name()))),
-            false => Err(PostgresError::Misconfigured(format!(
-                "the backup has a tablespace in {}, which does not exist on this node. Hint: create that directory, owned by PostgreSQL's user",
-                base.display()
-            ))),
+        let part = |(link, base): (String, PathBuf)| {
+            if base.is_dir() {
+                Ok(ExternalDir::new(link, base.join(self.side.part_name())))
+            } else {
+                Err(PostgresError::Misconfigured(format!(
+                    "the backup has a tablespace in {}, which does not exist on this node. Hint: create \
+                 that directory, owned by PostgreSQL's user",
+                    base.display()
+                )))
+            }
         };
         spaces.iter().map(own_place).chain(wal).map(part).collect()
     }
@@ -194,7 +198,8 @@ impl CopyDir {
         if self.is_kept()? {
             return Ok(());
         }
-        let (own, owner) = (self.postgres.setup().real_data_dir(), self.postgres.owner());
+        let own = self.postgres.setup().real_data_dir();
+        let owner = self.postgres.owner();
         make_links_absolute(&own)?;
         self.create()?;
         self.move_data(&own, &self.data(), Some(&self.side.part_name()))?;
@@ -225,7 +230,8 @@ impl CopyDir {
         match self.postgres.data().control()?.timeline {
             found if found == timeline => Ok(()),
             found => Err(PostgresError::Misconfigured(format!(
-                "the data directory is on timeline {found}, and the copy on timeline {timeline} is not in {}. Hint: mount its file system",
+                "the data directory is on timeline {found}, and the copy on timeline {timeline} is not \
+                 in {}. Hint: mount its file system",
                 self.path().display()
             ))),
         }
@@ -234,7 +240,8 @@ impl CopyDir {
     /// Moves a database cluster between the data directory and a copy. The links in `from` are not changed, so that an interrupted move
     /// finds its parts again, and a later clone knows the places. Only a complete side has `PG_VERSION`.
     fn move_data(&self, from: &Path, to: &Path, part_name: Option<&str>) -> Result<(), PostgresError> {
-        let (external, owner) = (self.postgres.external_dirs(), self.postgres.owner());
+        let external = self.postgres.external_dirs();
+        let owner = self.postgres.owner();
         let entries = |dir: &Path| {
             let names = files::names(dir)?.unwrap_or_default().into_iter();
             let is_linked_part =

@@ -119,7 +119,7 @@ impl Rewind<'_> {
         }
     }
 
-    /// Rewinds `dir`. In any case the directory can then start only as a standby. The error says whether the data may have
+    /// Rewinds `dir`. In any case the directory can then start only as a standby. The error indicates whether the data may have
     /// changed.
     async fn rewind_in(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
         // The single-user server that recovers a crashed cluster refuses to run as a standby.
@@ -138,8 +138,9 @@ impl Rewind<'_> {
     /// Replays the remaining WAL of a standby that was stopped before it had replayed all of it. pg_rewind compares data
     /// pages, not WAL: it would report that nothing is to be done, and the diverged WAL would be replayed later.
     async fn replay_remaining(&self, dir: &Path) -> Result<(), PostgresError> {
-        let (postgres, place) = (self.postgres.clone(), dir.to_owned());
-        let read = move || control::read(postgres.programs(), &place);
+        let postgres = self.postgres.clone();
+        let place = dir.to_owned();
+        let read = move || control::read(postgres.binaries(), &place);
         // A primary's clean stop or crash is handled by pg_rewind.
         if files::run_blocking(read).await?.state != STOPPED_STANDBY {
             return Ok(());
@@ -159,7 +160,7 @@ impl Rewind<'_> {
             program
         };
         let program = program.arg("template1");
-        self.postgres.programs().run(program).await
+        self.postgres.binaries().run(program).await
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
@@ -185,7 +186,7 @@ impl Rewind<'_> {
         let program = program.args(restores.then(|| "--restore-target-wal".to_owned()));
         let mut changed = false;
         let watch = |line: &str| changed |= line.contains(POINT_OF_NO_RETURN);
-        let finished = self.postgres.programs().watch(program, |_| (), watch).await;
+        let finished = self.postgres.binaries().watch(program, |_| (), watch).await;
         match finished {
             Ok(finished) if finished.success => self
                 .postgres

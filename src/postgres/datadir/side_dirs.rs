@@ -193,7 +193,8 @@ impl DataDirs {
     }
 
     fn inside(&self, purpose: Purpose) -> PathBuf {
-        let (suffix, own_name) = (purpose.suffix(), self.main.file_name().unwrap_or_default());
+        let suffix = purpose.suffix();
+        let own_name = self.main.file_name().unwrap_or_default();
         match purpose {
             // A directory that cannot be renamed is rewound in place.
             Purpose::Rewinding => self.beside(purpose),
@@ -245,7 +246,8 @@ impl DataDirs {
     /// # Errors
     /// A directory in which one may be cannot be listed.
     pub fn list(&self, copy_dir: Option<&Path>) -> Result<Vec<SideDir>, PostgresError> {
-        let (nested, is_fixed) = (self.main.join(NESTED), files::cannot_be_renamed(&self.main));
+        let nested = self.main.join(NESTED);
+        let is_fixed = files::cannot_be_renamed(&self.main);
         let parents = [self.main.parent(), Some(&self.main), Some(&nested), copy_dir];
         let mut found = Vec::new();
         for parent in parents.into_iter().flatten().collect::<BTreeSet<_>>() {
@@ -288,8 +290,8 @@ impl DataDirs {
         for dir in self.list(None)? {
             if matches!(dir.purpose, Purpose::Kept(_)) && !dir.is_apart()? {
                 return Err(PostgresError::Misconfigured(format!(
-                    "not started, because it could delete files of {}, which may have the only copy of some commits. Hint: when you \
-                     no longer need that directory, remove it",
+                    "not started, because it could delete files of {}, which may have the only copy of \
+                     some commits. Hint: when you no longer need that directory, remove it",
                     dir.path.display()
                 )));
             }
@@ -400,7 +402,8 @@ impl SideDir {
     /// The parts of new data: one for each tablespace and the WAL directory of the node. Without the node's own data, those are unknown,
     /// not absent.
     fn new_parts(&self) -> Result<Vec<ExternalDir>, PostgresError> {
-        let (own, version) = (external_dirs(&self.dirs.main)?, self.dirs.main.join(VERSION));
+        let own = external_dirs(&self.dirs.main)?;
+        let version = self.dirs.main.join(VERSION);
         std::fs::metadata(&version).map_err(PostgresError::file(
             "read the layout of the data directory",
             &version,
@@ -473,7 +476,8 @@ mod tests {
     fn the_names_are_those_of_version_0_9() {
         let dirs = DataDirs::new(Path::new("/srv/pg"), "main", "node-1");
         let names = |purpose| {
-            let (beside, inside) = (dirs.beside(purpose), dirs.inside(purpose));
+            let beside = dirs.beside(purpose);
+            let inside = dirs.inside(purpose);
             format!(
                 "{} {} {}",
                 beside.display(),
@@ -533,10 +537,8 @@ mod tests {
     fn kept_data_is_protected_wherever_a_program_could_reach_it() {
         let top = tempfile::tempdir().unwrap();
         let dirs = DataDirs::new(&top.path().join("pg"), "main", "a");
-        let (beside, part) = (
-            dirs.beside(Purpose::Kept(1)),
-            top.path().join("wal/main_a.moved-1"),
-        );
+        let beside = dirs.beside(Purpose::Kept(1));
+        let part = top.path().join("wal/main_a.moved-1");
         fs::create_dir(&beside).unwrap();
         dirs.require_nothing_kept_within().unwrap();
 

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A private instance; it need not be running.
 #[derive(Clone)]
 pub(crate) struct PrivateServer {
-    /// Its programs and its superuser.
+    /// Its binaries and its superuser.
     pub(crate) postgres: Postgres,
     pub(crate) kind: InstanceKind,
     pub(crate) data_dir: PathBuf,
@@ -44,7 +44,7 @@ pub(crate) struct EarlyExit {
     pub(crate) was_ready: bool,
     /// The error that prevented its start, or else its last messages.
     pub(crate) why: String,
-    /// The cause says nothing about its data: it was killed, or a system call failed.
+    /// The cause is unrelated to its data: it was killed, or a system call failed.
     pub(crate) was_interrupted: bool,
 }
 
@@ -102,7 +102,7 @@ impl PrivateServer {
         };
         let exit = tokio::select! {
             result = Box::pin(client) => return result.map(Ok),
-            exit = self.postgres.programs().watch(program, |_| (), read) => exit?,
+            exit = self.postgres.binaries().watch(program, |_| (), read) => exit?,
         };
         Ok(completed.filter(|_| exit.success).ok_or_else(|| {
             shared_memory::free(&self.data_dir);

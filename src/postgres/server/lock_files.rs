@@ -37,7 +37,8 @@ impl Postmaster {
     /// Removes stale lock files; blocking. Call it only while no process runs in the data directory. `socket_dirs` is the value
     /// of `unix_socket_directories`, if known. Outside the data directory, a lock file of another server is left alone.
     pub fn remove_stale_locks(&self, socket_dirs: Option<&str>) -> Result<(), PostgresError> {
-        let (setup, data_dir) = (self.postgres.setup(), self.postgres.data_dir());
+        let setup = self.postgres.setup();
+        let data_dir = self.postgres.data_dir();
         let has_data = self.postgres.data().has_control_file();
         let names = files::names(data_dir)?.unwrap_or_default();
         for name in names.iter().filter(|name| is_runtime_file(name)) {

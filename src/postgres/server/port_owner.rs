@@ -9,7 +9,7 @@ use std::path::Path;
 const LISTENS: &str = "0A";
 
 impl Postmaster {
-    /// Names the process that prevents this server from listening and says what to do about it.
+    /// Names the process that prevents this server from listening and adds a hint.
     pub fn in_the_way(&self) -> Option<String> {
         let setup = self.postgres.setup();
         let socket_dir = setup.unix_socket_dir.as_deref();
@@ -51,14 +51,15 @@ fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path)
 /// Describes a process by its id and command line.
 pub(crate) fn process(pid: i32) -> String {
     let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let words: Vec<String> = bytes
+    let args: Vec<String> = bytes
         .split(|byte| *byte == 0)
         .filter(|word| !word.is_empty())
         .map(|word| String::from_utf8_lossy(word).into_owned())
         .collect();
-    match words.is_empty() {
-        true => format!("process {pid}"),
-        false => format!("process {pid} ({})", words.join(" ")),
+    if args.is_empty() {
+        format!("process {pid}")
+    } else {
+        format!("process {pid} ({})", args.join(" "))
     }
 }
 
@@ -153,10 +154,10 @@ mod tests {
         let found = |addresses: &str| taken(addresses, port, None, dir.path());
         let me = format!("port {port} is in use by process {} (", std::process::id());
         for addresses in ["127.0.0.1", "*", "10.0.0.1, localhost"] {
-            let said = found(addresses).unwrap();
+            let message = found(addresses).unwrap();
             assert!(
-                said.starts_with(&me) && said.ends_with("change postgresql.listen"),
-                "{said}"
+                message.starts_with(&me) && message.ends_with("change postgresql.listen"),
+                "{message}"
             );
         }
         assert_eq!(found("127.0.0.2"), None);
@@ -164,8 +165,8 @@ mod tests {
         assert_eq!(taken("*", port, None, &ours), None, "a server of this directory");
         let lock = dir.path().join(format!(".s.PGSQL.{port}.lock"));
         std::fs::write(&lock, format!("{}\n/data\n", std::process::id())).unwrap();
-        let said = taken("127.0.0.2", port, Some(dir.path()), dir.path()).unwrap();
-        assert!(said.starts_with("socket "), "{said}");
+        let message = taken("127.0.0.2", port, Some(dir.path()), dir.path()).unwrap();
+        assert!(message.starts_with("socket "), "{message}");
     }
 
     #[test]

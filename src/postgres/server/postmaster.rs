@@ -49,7 +49,7 @@ impl Postmaster {
                 .map(|(name, value)| format!("--{name}={value}")),
         );
         StartSpec {
-            program: self.postgres.programs().path("postgres"),
+            program: self.postgres.binaries().path("postgres"),
             args,
             env: Vec::new(),
             data_dir: self.postgres.data_dir().to_owned(),
@@ -61,7 +61,7 @@ impl Postmaster {
     /// The process id of the postmaster that runs in the data directory, if it can be adopted without a restart.
     ///
     /// # Errors
-    /// Says why it cannot be adopted and what to do.
+    /// Why it cannot be adopted, with a hint.
     pub fn adoptable(&self) -> Result<i32, PostgresError> {
         let dir = self.postgres.data_dir();
         let refused = |why: String| {
@@ -82,11 +82,12 @@ impl Postmaster {
                 "but its data directory is {other}. Hint: stop it first, or specify that directory"
             )));
         }
-        let (theirs, ours) = (found.port, self.postgres.setup().port);
+        let theirs = found.port;
+        let ours = self.postgres.setup().port;
         if theirs != ours {
             return Err(refused(format!(
-                "but it listens on port {theirs} and postgresql.listen specifies port {ours}. Hint: correct postgresql.listen, or \
-                 stop the server first"
+                "but it listens on port {theirs} and postgresql.listen specifies port {ours}. Hint: \
+                 correct postgresql.listen, or stop the server first"
             )));
         }
         self.postgres.conf().check_place()?;

@@ -36,15 +36,17 @@ impl Postmaster {
                 let named = own.get(name).map_or("", String::as_str);
                 let is_own = USUAL.iter().any(|usual| dir.starts_with(usual))
                     || wanted(name, named).iter().any(|(known, _)| *known == dir);
-                let made = match is_own {
-                    true => files::make_dir(&dir, mode, self.postgres.owner()),
-                    false => files::make_dir_as_owner(&dir, mode),
+                let made = if is_own {
+                    files::make_dir(&dir, mode, self.postgres.owner())
+                } else {
+                    files::make_dir_as_owner(&dir, mode)
                 };
                 match made {
                     Ok(()) => tracing::info!("{name}: created missing directory {}", dir.display()),
                     Err(why) if name == SOCKETS => {
                         return Err(PostgresError::Misconfigured(format!(
-                            "{name}: {why}. Hint: create the directory, owned by the user that PostgreSQL runs as, or specify another one"
+                            "{name}: {why}. Hint: create the directory, owned by the user that \
+                             PostgreSQL runs as, or specify another one"
                         )));
                     }
                     Err(why) => tracing::warn!("{name}: {why}"),

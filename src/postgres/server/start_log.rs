@@ -87,11 +87,11 @@ impl StartLog {
         let Some(Ok(log)) = made else {
             return (spec, None);
         };
-        let words = ["-c", SCRIPT, &path.display().to_string()].map(str::to_owned);
+        let shell_args = ["-c", SCRIPT, &path.display().to_string()].map(str::to_owned);
         let program = spec.program.display().to_string();
         let spec = StartSpec {
             program: SHELL.into(),
-            args: words.into_iter().chain([program]).chain(spec.args).collect(),
+            args: shell_args.into_iter().chain([program]).chain(spec.args).collect(),
             ..spec
         };
         (spec, Some(log))
@@ -182,9 +182,10 @@ impl Drop for StartLog {
 
 /// The last fatal error, with the message right before it.
 fn reason<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
-    let (mut before, mut found) = (None, None);
+    let mut before = None;
+    let mut found = None;
     for (severity, message) in lines.filter_map(message) {
-        if IRRELEVANT.iter().any(|words| message.contains(words)) {
+        if IRRELEVANT.iter().any(|part| message.contains(part)) {
             before = None;
             continue;
         }
@@ -210,20 +211,20 @@ fn message(line: &str) -> Option<(&'static str, String)> {
     const SEVERITIES: [&str; 5] = ["PANIC", "FATAL", "ERROR", "WARNING", "LOG"];
     if line.starts_with('{') {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
-        let said = line.get("error_severity")?.as_str()?;
-        let severity = SEVERITIES.into_iter().find(|severity| *severity == said)?;
+        let text = line.get("error_severity")?.as_str()?;
+        let severity = SEVERITIES.into_iter().find(|severity| *severity == text)?;
         return Some((severity, line.get("message")?.as_str()?.to_owned()));
     }
     SEVERITIES.into_iter().find_map(|severity| {
-        if let Some((_, said)) = line.split_once(&format!("{severity}:  ")) {
-            return Some((severity, said.trim().to_owned()));
+        if let Some((_, text)) = line.split_once(&format!("{severity}:  ")) {
+            return Some((severity, text.trim().to_owned()));
         }
         // In CSV, the message follows the SQLSTATE, in quotes that are doubled inside.
         let (_, rest) = line.split_once(&format!(",{severity},"))?;
         let (_, quoted) = rest.split_once(",\"")?;
-        let said = quoted.replace("\"\"", "\u{1}");
-        let said = said.split('"').next().unwrap_or_default();
-        Some((severity, said.replace('\u{1}', "\"")))
+        let text = quoted.replace("\"\"", "\u{1}");
+        let text = text.split('"').next().unwrap_or_default();
+        Some((severity, text.replace('\u{1}', "\"")))
     })
 }
 
@@ -255,7 +256,7 @@ mod tests {
 
     #[test]
     fn the_reason_is_the_last_error_with_what_led_to_it() {
-        for (said, expected) in [
+        for (text, expected) in [
             (
                 "2026-12-18 16:29:07.521 UTC [1] LOG:  starting PostgreSQL 15.18\n\
                  2026-12-18 16:29:07.521 UTC [1] LOG:  invalid connection type \"no\"\n\
@@ -281,7 +282,7 @@ mod tests {
             ("FATAL:  the database system is starting up", None),
             ("LOG:  starting PostgreSQL 15.18", None),
         ] {
-            assert_eq!(reason(said.lines()).as_deref(), expected, "{said}");
+            assert_eq!(reason(text.lines()).as_deref(), expected, "{text}");
         }
     }
 

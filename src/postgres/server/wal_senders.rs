@@ -38,7 +38,7 @@ impl Streams {
         let stalled = |(_, since): &(String, Moment)| now.since(*since) >= STALLED_MS;
         self.0
             .iter()
-            .filter(|(_, seen)| stalled(seen))
+            .filter(|(_, sample)| stalled(sample))
             .map(|(pid, _)| *pid)
             .collect()
     }
@@ -47,7 +47,7 @@ impl Streams {
 impl Postmaster {
     /// Terminates the stalled WAL senders once the shutdown checkpoint is written; blocking, a few milliseconds. Before it begins,
     /// only those that are behind the others: PostgreSQL does not begin it while a sender's socket is full.
-    pub fn end_still_streams(&self, postmaster: i32, streams: &mut Streams, now: Moment) {
+    pub fn end_stalled_streams(&self, postmaster: i32, streams: &mut Streams, now: Moment) {
         let mut stalled = streams.observe(walsenders(postmaster), now);
         if stalled.is_empty() {
             return;
@@ -65,7 +65,8 @@ impl Postmaster {
         }
         for pid in stalled {
             tracing::warn!(
-                "terminating WAL sender {pid}: its standby is not receiving the remaining WAL during shutdown"
+                "terminating WAL sender {pid}: its standby is not receiving the remaining WAL during \
+                 shutdown"
             );
             // It may have exited in the meantime.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);

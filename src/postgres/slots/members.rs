@@ -11,7 +11,7 @@ pub struct Slots {
 
 impl Slots {
     /// Creates a physical slot for every member that lacks one, and recreates slots that reserve no WAL or have lost it:
-    /// nobody could stream from them. Other slots are not dropped.
+    /// no standby could stream from them. Other slots are not dropped.
     ///
     /// # Errors
     /// The server does not answer, or `max_replication_slots` is reached.
@@ -20,7 +20,7 @@ impl Slots {
     }
 
     /// Does the same on a standby, where slots with an `xmin` are recreated too. It was set by a standby that streamed from
-    /// this server while it was primary, and would hold back vacuum on the present primary for ever.
+    /// this server while it was primary, and would hold back vacuum on the present primary forever.
     ///
     /// # Errors
     /// The same as for [`Self::ensure`].

@@ -62,7 +62,7 @@ pub enum LogicalSlotState {
 pub struct SlotPlace {
     /// Whether PostgreSQL synchronizes it to standbys.
     pub fails_over: bool,
-    /// Whether it is a copy that PostgreSQL has made: nobody else can advance that on a standby.
+    /// Whether it is a copy that PostgreSQL has made: only PostgreSQL can advance that on a standby.
     pub is_synced: bool,
     /// Whether it has lost WAL or catalog rows that it needs.
     pub is_invalid: bool,
@@ -180,7 +180,8 @@ impl Slots {
              pg_catalog.pg_create_logical_replication_slot($1::text::name, $2::text::name{more}) \
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name)"
         );
-        let (what, timeout) = ("create a logical replication slot", 6 * STATEMENT_TIMEOUT);
+        let what = "create a logical replication slot";
+        let timeout = 6 * STATEMENT_TIMEOUT;
         let connecting = self.connections.connect_to(database);
         let rows = query(connecting, timeout, what, &create, &[&name, &plugin]).await?;
         Ok(rows.first().map(|row| row.get(0)))
@@ -211,7 +212,8 @@ impl Slots {
              pg_catalog.pg_last_wal_replay_lsn())) FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name \
              AND NOT active AND confirmed_flush_lsn < least($2::text::pg_lsn, pg_catalog.pg_last_wal_replay_lsn())";
         // It decodes what it passes over.
-        let (what, timeout) = ("advance a logical replication slot", 12 * STATEMENT_TIMEOUT);
+        let what = "advance a logical replication slot";
+        let timeout = 12 * STATEMENT_TIMEOUT;
         let connecting = self.connections.connect_to(database);
         query(connecting, timeout, what, ADVANCE, &[&name, &to.to_string()]).await?;
         Ok(())
@@ -262,8 +264,8 @@ impl Slots {
         let left: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
         if !left.is_empty() {
             tracing::warn!(
-                "dropping logical replication slots {}, left over from when this standby was primary. Hint: to keep a slot, list \
-                 it in slots or ignore_slots",
+                "dropping logical replication slots {}, left over from when this standby was primary. \
+                 Hint: to keep a slot, list it in slots or ignore_slots",
                 left.join(", ")
             );
         }
@@ -354,15 +356,18 @@ impl SlotFiles {
     /// the slot, also in a rewind.
     pub fn mark(&self, name: &str, is_complete: bool) -> Result<(), PostgresError> {
         let (dir, _) = self.dirs(name);
-        match is_complete {
-            _ if is_complete == self.is_marked(name) => return Ok(()),
-            true => files::create(&dir.join(COMPLETE), "", self.0.owner())?,
-            false => files::remove_file(&dir.join(COMPLETE))?,
+        if is_complete == self.is_marked(name) {
+            return Ok(());
+        }
+        if is_complete {
+            files::create(&dir.join(COMPLETE), "", self.0.owner())?;
+        } else {
+            files::remove_file(&dir.join(COMPLETE))?;
         }
         files::sync_dir(&dir)
     }
 
-    /// Whether a logical slot was complete when that could last be told.
+    /// Whether a logical slot was complete at the last check.
     pub fn is_marked(&self, name: &str) -> bool {
         matches!(files::try_exists(&self.dirs(name).0.join(COMPLETE)), Ok(true))
     }

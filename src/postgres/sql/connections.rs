@@ -181,7 +181,7 @@ impl Connections {
             let why = failure.why;
             // The most informative error wins: another server at the address, then a rejected login, then no server at all.
             let (weight, error) = match failure.code {
-                // The server is starting or stopping (class 57) and says so on every route.
+                // The server is starting or stopping (class 57) and reports that on every route.
                 Some(code) if code.code().starts_with("57") => {
                     return Err(PostgresError::Unreachable { at, why });
                 }

@@ -188,7 +188,8 @@ fn service_section(role: Remote, key_password: &str) -> Result<String, PostgresE
     // libpq reads a line literally, without trailing blanks.
     if key_password.contains('\n') || key_password.trim_end() != key_password {
         return Err(PostgresError::Misconfigured(format!(
-            "postgresql.authentication.{name}.sslpassword must not end with whitespace or contain a line break"
+            "postgresql.authentication.{name}.sslpassword must not end with whitespace or contain a \
+             line break"
         )));
     }
     Ok(format!("[{name}]\nsslpassword={key_password}\n"))

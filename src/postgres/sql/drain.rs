@@ -40,7 +40,8 @@ impl Session {
     /// The server does not answer; the caller stops it all the same.
     pub async fn drain(&self, postmaster: Option<i32>, proxies: usize) -> Result<(), PostgresError> {
         let work = async {
-            let (what, mut drain) = ("count the active sessions", Drain::new(clock::now(), proxies));
+            let what = "count the active sessions";
+            let mut drain = Drain::new(clock::now(), proxies);
             loop {
                 let names: &Parameters<'_> = &[&SCAN_APPLICATION, &DRAINED_APPLICATION, &AWAITED_QUERY];
                 let rows = self.connections.rows(what, BUSY_CLIENTS, names).await?;
@@ -98,7 +99,8 @@ impl Drain {
                 || drained >= self.proxies && (spent >= LOGIN_WAIT_MS || !is_logging_in());
         }
         if at_work < self.fewest || awaited > 0 {
-            (self.fewest, self.progress) = (self.fewest.min(at_work), now);
+            self.fewest = self.fewest.min(at_work);
+            self.progress = now;
         }
         spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress.max(self.idle)) >= STALLED_MS
     }

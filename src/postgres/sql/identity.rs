@@ -45,24 +45,22 @@ pub(super) async fn verify_server(
         (None, Some(dir)) => postmaster.is_some() && is_same_path(dir, data_dir),
         _ => false,
     };
-    match is_ours {
-        true => Ok(()),
-        false => Err(OtherServer(parent)),
-    }
+    if is_ours { Ok(()) } else { Err(OtherServer(parent)) }
 }
 
 /// Another server, by the process id of its postmaster if known.
 pub(super) struct OtherServer(pub(crate) Option<i32>);
 
 impl OtherServer {
-    /// A message for the operator that says what to do.
+    /// A message for the operator, with a hint.
     pub(crate) fn text(&self, data_dir: &Path) -> String {
         let who = self.0.map_or(
             "another PostgreSQL server".to_owned(),
             crate::server::port_owner::process,
         );
         format!(
-            "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop the other server or change postgresql.listen",
+            "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop the other server \
+             or change postgresql.listen",
             data_dir.display()
         )
     }

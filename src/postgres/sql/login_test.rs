@@ -28,9 +28,10 @@ impl Connections {
         // A sleeping postmaster proves nothing if the connection has not reached it.
         let is_stuck =
             |(state, _): &(char, u64)| matches!(state, 'T' | 't' | 'D') || *state == 'S' && has_timed_out;
-        match after == before && after.as_ref().is_some_and(is_stuck) {
-            true => CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned()),
-            false => CheckResult::Overloaded(format!("new connections to PostgreSQL fail: {why}")),
+        if after == before && after.as_ref().is_some_and(is_stuck) {
+            CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned())
+        } else {
+            CheckResult::Overloaded(format!("new connections to PostgreSQL fail: {why}"))
         }
     }
 

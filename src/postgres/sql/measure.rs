@@ -130,7 +130,8 @@ impl Session {
                 .filter(|(recorded, actual)| recorded != actual)
             {
                 found.changed_version.get_or_insert(format!(
-                    "database {database} records version {recorded} of collation {key}, but this node provides version {actual}"
+                    "database {database} records version {recorded} of collation {key}, but this node \
+                     provides version {actual}"
                 ));
             }
             if let Entry::Vacant(entry) = found.orders.entry(key) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The shortest and the longest interval between two polls, in milliseconds.
 const POLL_MS: (u64, u64) = (2, 50);
 /// Timeout of one read.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt; a standby that is disconnected may need several attempts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,15 +34,16 @@ impl Session {
     /// ever.
     pub async fn prove(&self, proof: &Proof) -> Result<(), PostgresError> {
         let ahead = self.connections.ahead().take();
-        let (what, timeout) = match proof.first && proof.count > 0 {
-            true => (
+        let (what, timeout) = if proof.first && proof.count > 0 {
+            (
                 "waiting for a checkpoint and for the synchronous standbys",
                 CHECKPOINT_TIMEOUT,
-            ),
-            false => (
+            )
+        } else {
+            (
                 "waiting for confirmation from the synchronous standbys",
                 ATTEMPT_TIMEOUT,
-            ),
+            )
         };
         with_timeout(what, timeout, attempt(proof, &self.connections, ahead)).await
     }
@@ -57,7 +58,7 @@ impl Session {
             *self.connections.ahead() = Some((names, live));
             Ok(())
         };
-        with_timeout("connecting to the server", LOOK_TIMEOUT, work).await
+        with_timeout("connecting to the server", QUERY_TIMEOUT, work).await
     }
 
     /// Whether a standby has loaded an empty `primary_conninfo` and has no WAL receiver process, not even one that is still
@@ -66,7 +67,7 @@ impl Session {
         const SQL: &str = "SELECT WHERE pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
              pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver')";
         let work = self.connections.rows("query the WAL receiver", SQL, &[]);
-        Ok(!with_timeout("querying the WAL receiver", LOOK_TIMEOUT, work)
+        Ok(!with_timeout("querying the WAL receiver", QUERY_TIMEOUT, work)
             .await?
             .is_empty())
     }
@@ -144,7 +145,7 @@ async fn is_answered(connections: &Connections) -> bool {
     )
 }
 
-/// Sends SIGCONT to the WAL senders of these standbys. A suspended one neither exits nor times out, and keeps its slot for ever.
+/// Sends SIGCONT to the WAL senders of these standbys. A suspended one neither exits nor times out, and keeps its slot forever.
 async fn continue_senders(live: &Connection, names: &[String]) -> Result<(), PostgresError> {
     const SQL: &str = "SELECT ARRAY(SELECT pid FROM pg_catalog.pg_stat_get_activity(NULL) \
          WHERE backend_type = 'walsender' AND lower(application_name) = ANY($1))";

@@ -83,12 +83,13 @@ impl Postgres {
     ///
     /// The file cannot be written.
     pub async fn ensure_pgpass(&self) -> Result<(), PostgresError> {
-        self.blocking(
-            |postgres: &Self| match crate::files::try_exists(&postgres.setup().pgpass)? {
-                true => Ok(()),
-                false => postgres.setup().write_pgpass(postgres.owner()),
-            },
-        )
+        self.blocking(|postgres: &Self| {
+            if crate::files::try_exists(&postgres.setup().pgpass)? {
+                Ok(())
+            } else {
+                postgres.setup().write_pgpass(postgres.owner())
+            }
+        })
         .await
     }
 
@@ -103,9 +104,10 @@ impl Postgres {
             .setup()
             .with_connection(program, "-d", Remote::Rewind, &primary.endpoint);
         Ok(
-            match self.lines_of(program).await?.concat().trim() == primary.end.timeline.to_string() {
-                true => RewindSource::Ready,
-                false => RewindSource::NotYet,
+            if self.lines_of(program).await?.concat().trim() == primary.end.timeline.to_string() {
+                RewindSource::Ready
+            } else {
+                RewindSource::NotYet
             },
         )
     }
@@ -155,12 +157,13 @@ impl Postgres {
     async fn lines_of(&self, program: Program) -> Result<Vec<String>, PostgresError> {
         let mut lines = Vec::new();
         let outcome = self
-            .programs()
+            .binaries()
             .watch(program, |line| lines.push(line.to_owned()), |_| ())
             .await?;
-        match outcome.success {
-            true => Ok(lines),
-            false => Err(Program::failed("psql", outcome.last_lines)),
+        if outcome.success {
+            Ok(lines)
+        } else {
+            Err(Program::failed("psql", outcome.last_lines))
         }
     }
 }

@@ -38,7 +38,9 @@ impl Postgres {
 
     pub(crate) async fn create_roles_on(&self, client: &Connection, new: bool) -> Result<(), PostgresError> {
         let setup = self.setup();
-        let (superuser, replication, rewind) = (&setup.superuser, &setup.replication, &setup.rewind);
+        let superuser = &setup.superuser;
+        let replication = &setup.replication;
+        let rewind = &setup.rewind;
         client
             .run("disable logging of statements that contain passwords", QUIET)
             .await?;

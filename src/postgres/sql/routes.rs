@@ -2,7 +2,7 @@
 
 use super::connections::Connection;
 use super::identity::{self, OtherServer};
-use super::session::{PROBE_TIMEOUT, words};
+use super::session::{PROBE_TIMEOUT, error_message};
 use crate::files::Owner;
 use crate::{Login, PostgresError, Setup};
 use matriarch_base::sql::DISABLE_TIMEOUTS;
@@ -109,7 +109,7 @@ impl From<Error> for ConnectError {
     fn from(why: Error) -> Self {
         Self {
             code: why.code().cloned(),
-            ..words(&why).into()
+            ..error_message(&why).into()
         }
     }
 }
@@ -196,7 +196,8 @@ pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
             at,
         }
     };
-    let (mut found, mut last) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut last = None;
     for host in hosts(setup) {
         if host.starts_with('/') {
             let own = route(&host, SslMode::Disable, None);

@@ -202,7 +202,8 @@ impl Session {
     pub async fn await_stream(&self, member: &MemberName) -> Result<(), PostgresError> {
         const STREAMS: &str = "SELECT FROM pg_catalog.pg_stat_replication WHERE lower(application_name) = lower($1) AND state = 'streaming'";
         let work = async {
-            let (what, name) = ("list the WAL senders", member.as_str());
+            let what = "list the WAL senders";
+            let name = member.as_str();
             while self.connections.rows(what, STREAMS, &[&name]).await?.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -300,7 +301,7 @@ const PERMANENT: [&str; 12] = [
 pub(crate) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> PostgresError {
     move |why| PostgresError::Refused {
         what,
-        why: words(&why),
+        why: error_message(&why),
         is_permanent: why
             .code()
             .is_some_and(|code| PERMANENT.iter().any(|class| code.code().starts_with(class))),
@@ -320,7 +321,7 @@ pub(crate) fn parse_lsn(
 }
 
 /// The server's message if there is one; never the statement, which may hold a password.
-pub(crate) fn words(why: &tokio_postgres::Error) -> String {
+pub(crate) fn error_message(why: &tokio_postgres::Error) -> String {
     use std::error::Error;
     match (why.as_db_error(), why.source()) {
         (Some(db), _) => format!("{} ({})", db.message(), db.code().code()),

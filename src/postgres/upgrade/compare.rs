@@ -28,7 +28,8 @@ impl Contents {
     /// Compares every published table of this primary with the target instance's. Returns their number, and a line for each that differs or could
     /// not be compared.
     pub async fn compare(&self, second: &Self) -> Result<(usize, Vec<String>), PostgresError> {
-        let (mut count, mut differ) = (0, Vec::new());
+        let mut count = 0;
+        let mut differ = Vec::new();
         for (_, database) in self.databases().await? {
             let both = [self.reader(&database).await?, second.reader(&database).await?];
             for table in self.column(&database, "list the tables", TABLES).await? {
@@ -57,8 +58,9 @@ impl Contents {
             .await?
             {
                 return Err(PostgresError::Misconfigured(format!(
-                    "the rows of {table} in database template1 differ between the versions, because that database is not replicated. \
-                     Hint: undo the change, or repeat it on the target instance"
+                    "the rows of {table} in database template1 differ between the versions, because \
+                     that database is not replicated. Hint: undo the change, or repeat it on the target \
+                     instance"
                 )));
             }
         }
@@ -67,10 +69,8 @@ impl Contents {
 
     /// The tables that are not published, by their databases.
     pub async fn unpublished(&self, databases: &[Database]) -> Result<Vec<(String, String)>, PostgresError> {
-        let (sql, mut all) = (
-            format!("SELECT name FROM ({}) t WHERE is_copied", super::freeze::TABLES),
-            Vec::new(),
-        );
+        let sql = format!("SELECT name FROM ({}) t WHERE is_copied", super::freeze::TABLES);
+        let mut all = Vec::new();
         for (_, database) in databases {
             let tables = self
                 .session
@@ -94,7 +94,7 @@ impl Contents {
                 to.batch_execute(&format!("BEGIN; {QUIET}")).await?;
                 for (_, table) in part {
                     to.batch_execute(&format!("DELETE FROM ONLY {table}")).await?;
-                    copy_rows((&from, table), (&to, table)).await?;
+                    copy_rows(&from, table, &to, table).await?;
                 }
                 to.batch_execute("COMMIT").await
             };
@@ -115,7 +115,8 @@ impl Contents {
         &self,
         primary: &Self,
         database: &str,
-        (view, is_populated): (&str, bool),
+        view: &str,
+        is_populated: bool,
     ) -> Result<(), PostgresError> {
         let both = [primary.reader(database).await?, self.reader(database).await?];
         // A view that is not populated cannot be read.
@@ -136,7 +137,7 @@ impl Contents {
             .await?;
             if is_populated {
                 to.batch_execute(&set_kind('r')).await?;
-                copy_rows((from, &format!("(TABLE {view})")), (to, view)).await?;
+                copy_rows(from, &format!("(TABLE {view})"), to, view).await?;
                 to.batch_execute(&set_kind('m')).await?;
             }
             to.batch_execute("COMMIT").await
@@ -192,8 +193,10 @@ impl Contents {
 
 /// Copies the rows of a table or a query into a table of another server.
 async fn copy_rows(
-    (from, source): (&Connection, &str),
-    (to, table): (&Connection, &str),
+    from: &Connection,
+    source: &str,
+    to: &Connection,
+    table: &str,
 ) -> Result<(), tokio_postgres::Error> {
     // Both databases have the same encoding, and this one converts nothing.
     let rows = from

@@ -1,4 +1,4 @@
-//! The files of a target instance: made by pg_upgrade, exchanged with the first one's, removed.
+//! The files of a target instance: made by pg_upgrade, exchanged with the main instance's, removed.
 
 use super::rehearsal::{NO_SLOT_LIMIT, PGOPTIONS};
 use super::{Contents, SHORT};
@@ -20,7 +20,7 @@ use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The file in retired data that says since when it is retired, in milliseconds since 1970.
+/// The file in retired data that records when it was retired, in milliseconds since 1970.
 const RETIRED_AT: &str = "matriarch.retired";
 /// How long it is kept, ms.
 const KEPT_MS: u64 = 24 * 3_600_000;
@@ -58,7 +58,7 @@ impl Contents {
     }
 }
 
-/// The files of a server that has a second one beside it, or is one.
+/// The files of the main or the target instance of an upgrade.
 pub struct UpgradeData {
     pub(super) postgres: Postgres,
 }
@@ -78,10 +78,12 @@ impl UpgradeData {
         let setup = self.postgres.setup();
         let host = routes::hosts(setup).into_iter().next().unwrap_or_default();
         let user = quoted(&setup.superuser.username);
-        let (host, passfile) = (quoted(&host), quoted(&setup.pgpass.to_string_lossy()));
+        let host = quoted(&host);
+        let passfile = quoted(&setup.pgpass.to_string_lossy());
         let port = setup.port;
         format!(
-            "host={host} port={port} user={user} passfile={passfile} application_name=matriarch_upgrade options='{PGOPTIONS} {OUTPUT}'"
+            "host={host} port={port} user={user} passfile={passfile} application_name=matriarch_upgrade \
+             options='{PGOPTIONS} {OUTPUT}'"
         )
     }
 
@@ -95,21 +97,26 @@ impl UpgradeData {
         user.is_some_and(|user| user.name == name)
     }
 
-    /// The directory of its programs.
-    pub fn programs_dir(&self) -> PathBuf {
-        self.postgres.programs().dir.clone()
+    /// The directory of its binaries.
+    pub fn bin_dir(&self) -> PathBuf {
+        self.postgres.binaries().dir.clone()
     }
 
-    /// The directory of the programs of another major version.
+    /// The directory of the binaries of another major version.
     ///
     /// # Errors
     /// They are not installed.
-    pub fn programs_of(&self, major: u32) -> Result<PathBuf, PostgresError> {
-        binaries::programs_of(major, &self.postgres.programs().dir, &self.postgres.setup().bin_names).ok_or_else(|| {
+    pub fn bin_dir_of(&self, major: u32) -> Result<PathBuf, PostgresError> {
+        binaries::bin_dir_of(
+            major,
+            &self.postgres.binaries().dir,
+            &self.postgres.setup().bin_names,
+        )
+        .ok_or_else(|| {
             PostgresError::Misconfigured(format!(
-                "could not find the PostgreSQL {major} binaries in /usr/lib/postgresql/{major}/bin, in /usr/pgsql-{major}/bin or \
-                 next to {}. Hint: install PostgreSQL {major}",
-                self.postgres.programs().dir.display()
+                "could not find the PostgreSQL {major} binaries in /usr/lib/postgresql/{major}/bin, in \
+                 /usr/pgsql-{major}/bin or next to {}. Hint: install PostgreSQL {major}",
+                self.postgres.binaries().dir.display()
             ))
         })
     }
@@ -118,7 +125,8 @@ impl UpgradeData {
     pub async fn clone_from(
         &self,
         place: &SideDir,
-        (from, spaces): (&Endpoint, &[Tablespace]),
+        from: &Endpoint,
+        spaces: &[Tablespace],
         progress: watch::Sender<Option<String>>,
     ) -> Result<(), PostgresError> {
         let mut setup = self.postgres.setup().clone();
@@ -133,7 +141,8 @@ impl UpgradeData {
     /// Recovers this base backup of the member's own server. The replay of CREATE TABLESPACE fails, because it would link the copy to
     /// the directory that the member's own server uses.
     pub async fn recover(&self, progress: watch::Sender<Option<String>>) -> Result<(), PostgresError> {
-        let (links, owner) = (self.postgres.data_dir().join("pg_tblspc"), self.postgres.owner());
+        let links = self.postgres.data_dir().join("pg_tblspc");
+        let owner = self.postgres.owner();
         files::make_dir(&links, 0o500, owner)?;
         // The superuser's role stays as it is.
         let mut setup = self.postgres.setup().clone();
@@ -153,7 +162,8 @@ impl UpgradeData {
         old: &Postgres,
         mut progress: impl FnMut(&str) + Send,
     ) -> Result<(), PostgresError> {
-        let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
+        let setup = self.postgres.setup();
+        let owner = self.postgres.owner();
         let scratch = files::Temporary::new();
         let place = &scratch.0;
         files::make_private_dir(place, owner)?;
@@ -171,9 +181,9 @@ impl UpgradeData {
             .arg(format!("--jobs={jobs}"))
             .arg(format!("--username={}", setup.superuser.username))
             .arg("--old-bindir")
-            .arg(&old.programs().dir)
+            .arg(&old.binaries().dir)
             .arg("--new-bindir")
-            .arg(&self.postgres.programs().dir)
+            .arg(&self.postgres.binaries().dir)
             .arg("--old-datadir")
             .arg(old.data_dir())
             .arg("--new-datadir")
@@ -183,13 +193,13 @@ impl UpgradeData {
             .arg(format!("--old-options={}", options(old)))
             .arg(format!("--new-options={}", options(&self.postgres)));
         let mut last = Vec::new();
-        let look = |line: &str| {
+        let on_line = |line: &str| {
             progress(line);
             last.push(line.trim().to_owned());
         };
-        let finished = self.postgres.programs().watch(program, look, |_| ()).await?;
+        let finished = self.postgres.binaries().watch(program, on_line, |_| ()).await?;
         if !finished.success {
-            // Its words begin with the step that has failed.
+            // Its message begins with the step that has failed.
             let failed = last
                 .rsplit(|line| line.ends_with(" ok"))
                 .next()
@@ -207,15 +217,15 @@ impl UpgradeData {
             let error = first_error(&text);
             tracing::warn!("last lines of the pg_upgrade log: {end}");
             // Its advice is to read files that no longer exist.
-            let words = why.join(" ");
-            let words = ["A list of", "Consult the last", "Failure, exiting"]
+            let message = why.join(" ");
+            let message = ["A list of", "Consult the last", "Failure, exiting"]
                 .iter()
-                .fold(words.as_str(), |words, advice| {
-                    words.split(advice).next().unwrap_or(words)
+                .fold(message.as_str(), |message, advice| {
+                    message.split(advice).next().unwrap_or(message)
                 });
             return Err(Program::failed(
                 "pg_upgrade",
-                format!("{} {}", words.trim(), error.unwrap_or(end).trim()),
+                format!("{} {}", message.trim(), error.unwrap_or(end).trim()),
             ));
         }
         let dir = self.postgres.data_dir().to_owned();
@@ -236,14 +246,15 @@ impl UpgradeData {
     /// Moves the data that pg_upgrade has just made from timeline 1 to one that has no parent, so that its WAL files have other names
     /// than the old version's. The server must be started once before it is copied: pg_resetwal leaves `wal_level` at `minimal`.
     pub async fn begin_timeline(&self, timeline: Timeline) -> Result<(), PostgresError> {
-        let (control, owner) = (self.postgres.control().await?, self.postgres.owner());
+        let control = self.postgres.control().await?;
+        let owner = self.postgres.owner();
         let program = Program::long("pg_resetwal")
             .args([
                 "-l",
                 &segment_name(timeline, control.checkpoint.0 + control.segment, control.segment),
             ])
             .arg(self.postgres.data_dir());
-        self.postgres.programs().run(program).await?;
+        self.postgres.binaries().run(program).await?;
         let wal = self.postgres.wal().dir();
         files::replace(&history_path(&wal, timeline), "# pg_upgrade\n", owner)?;
         files::replace(
@@ -265,7 +276,7 @@ impl UpgradeData {
             .collect())
     }
 
-    /// The commits in the log of the stopped server after this position, one line each.
+    /// The commits in the WAL of the stopped server after this position, one line each.
     pub async fn commits_after(&self, from: Lsn) -> Result<Vec<String>, PostgresError> {
         let control = self.postgres.control().await?;
         let program = Program::new("pg_waldump", Duration::from_secs(10))
@@ -275,29 +286,31 @@ impl UpgradeData {
             .arg(format!("--start={from}"))
             .arg("--rmgr=Transaction");
         let mut commits = Vec::new();
-        let look = |line: &str| {
+        let on_line = |line: &str| {
             if line.contains("COMMIT") {
                 commits.push(line.trim().to_owned());
             }
         };
-        // It ends with an error where the log ends.
+        // It ends with an error at the end of WAL.
         let mut ended = String::new();
         let finished = self
             .postgres
-            .programs()
-            .watch(program, look, |line| ended = line.to_owned())
+            .binaries()
+            .watch(program, on_line, |line| ended = line.to_owned())
             .await?;
         let complete =
             finished.success || ended.contains("error in WAL record") || ended.contains("invalid record");
-        match complete {
-            true => Ok(commits),
-            false => Err(Program::failed("pg_waldump", finished.last_lines)),
+        if complete {
+            Ok(commits)
+        } else {
+            Err(Program::failed("pg_waldump", finished.last_lines))
         }
     }
 
     /// Exchanges its data with that of a target instance; both servers must be down. See [`Exchange`] for `journal`. Blocking.
     pub fn exchange_data(&self, other: &Postgres, journal: &Path) -> Result<(), PostgresError> {
-        let (dir, wal) = (other.data_dir(), other.wal().dir());
+        let dir = other.data_dir();
+        let wal = other.wal().dir();
         // Its last command line names the place that it leaves. Started by hand, it must not accept writes.
         files::remove_file(&dir.join("postmaster.opts"))?;
         files::remove_file(&dir.join(super::OperatorFiles::DIGEST))?;
@@ -315,7 +328,8 @@ impl UpgradeData {
 
     /// Removes the data directory of a target instance, and ends a server that an interrupted pg_upgrade has left there. Blocking.
     pub fn remove_data(&self, place: &SideDir) -> Result<(), PostgresError> {
-        let (dir, postmaster) = (self.postgres.setup().real_data_dir(), self.postgres.postmaster());
+        let dir = self.postgres.setup().real_data_dir();
+        let postmaster = self.postgres.postmaster();
         let until = clock::now().plus(10_000);
         while let Some(pid) = postmaster.running()? {
             if clock::now() > until {
@@ -343,7 +357,7 @@ impl UpgradeData {
         self.postgres.data_dirs().place(Purpose::Retired)
     }
 
-    /// Moves the data of this server's stopped second one there. Blocking.
+    /// Moves the data of this server's stopped target instance there. Blocking.
     pub fn retire(&self, second: &Postgres) -> Result<(), PostgresError> {
         second.data().set_standby_signal(true)?;
         shared_memory::free(second.data_dir());
@@ -367,7 +381,7 @@ impl UpgradeData {
         if now_ms.saturating_sub(since) < KEPT_MS || files::exists(&dir.join("postmaster.pid")) {
             return Ok(true);
         }
-        // The mark goes last, so that an interrupted removal goes on.
+        // The mark goes last, so that an interrupted removal continues.
         self.retired().remove_parts()?;
         for name in files::names(&dir)?
             .unwrap_or_default()

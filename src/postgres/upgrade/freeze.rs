@@ -32,7 +32,7 @@ const SHORT_LOCK: &str = "SET lock_timeout = '50ms'; SET deadlock_timeout = '20m
 /// Pause between two attempts to lock a table.
 const LOCK_PAUSE: Duration = Duration::from_secs(1);
 /// How long the attempts go on at the start and at the end of an upgrade, ms. The cleanup is repeated.
-const LOCK_PATIENCE_MS: (u64, u64) = (600_000, 10_000);
+const LOCK_TIMEOUT_MS: (u64, u64) = (600_000, 10_000);
 
 /// The objects of an upgrade in the databases of a server.
 pub struct Freeze {
@@ -76,10 +76,10 @@ impl Freeze {
         // `is_begun` looks at the last one only, which is therefore the first to begin and the last to end.
         for (_, name) in databases.iter().rev() {
             self.change(name, &format!("{FREEZE}; {record}")).await?;
-            self.alter_tables(name, &identify, LOCK_PATIENCE_MS.0, waits)
+            self.alter_tables(name, &identify, LOCK_TIMEOUT_MS.0, waits)
                 .await?;
             self.change(name, &publish).await?;
-            self.alter_tables(name, &add, LOCK_PATIENCE_MS.0, waits).await?;
+            self.alter_tables(name, &add, LOCK_TIMEOUT_MS.0, waits).await?;
             self.change(name, &schema::record()).await?;
         }
         Ok(())
@@ -122,14 +122,16 @@ impl Freeze {
     /// Removes the objects. A database that fails does not keep the others frozen.
     pub async fn end(&self) -> Result<(), PostgresError> {
         let thaw = format!(
-            "DROP PUBLICATION IF EXISTS {PUBLICATIONS}; DROP EVENT TRIGGER IF EXISTS {NAME}_start, {NAME}_ddl, {NAME}_drop"
+            "DROP PUBLICATION IF EXISTS {PUBLICATIONS}; DROP EVENT TRIGGER IF EXISTS {NAME}_start, \
+             {NAME}_ddl, {NAME}_drop"
         );
         let restore = format!(
             "SELECT c.oid::regclass, format('ALTER TABLE %s REPLICA IDENTITY %s', c.oid::regclass, CASE was WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END) \
              FROM jsonb_each_text({IDENTITIES}) AS i (id, was) JOIN pg_class c ON c.oid = id::oid \
              WHERE relreplident <> 'i' AND relreplident::text <> replace(was, 'i', 'n')"
         );
-        let (databases, mut failure) = (self.contents().databases().await?, None);
+        let databases = self.contents().databases().await?;
+        let mut failure = None;
         for (_, name) in &databases {
             failure = failure.or(self.change(name, &thaw).await.err());
         }
@@ -147,7 +149,7 @@ impl Freeze {
         }
         failure.map_or(Ok(()), Err)?;
         for (_, name) in &databases {
-            self.alter_tables(name, &restore, LOCK_PATIENCE_MS.1, &|_| ())
+            self.alter_tables(name, &restore, LOCK_TIMEOUT_MS.1, &|_| ())
                 .await?;
             self.change(name, &format!("DROP SCHEMA IF EXISTS {NAME} CASCADE"))
                 .await?;
@@ -175,17 +177,19 @@ impl Freeze {
         &self,
         database: &str,
         pending: &str,
-        patience_ms: u64,
+        timeout_ms: u64,
         waits: &(dyn Fn(&str) + Sync),
     ) -> Result<(), PostgresError> {
-        let (what, until) = ("alter a table for the upgrade", clock::now().plus(patience_ms));
+        let what = "alter a table for the upgrade";
+        let until = clock::now().plus(timeout_ms);
         loop {
             let steps = self.session.run_sql(Some(database), what, pending, LONG).await?;
             if steps.is_empty() {
                 return Ok(());
             }
             let attempt = async {
-                let (live, mut busy) = (self.session.connections.connect_to(database).await?, None);
+                let live = self.session.connections.connect_to(database).await?;
+                let mut busy = None;
                 live.run(what, SHORT_LOCK).await?;
                 for [table, step] in steps
                     .into_iter()
@@ -211,7 +215,7 @@ impl Freeze {
             if clock::now() > until {
                 return Err(PostgresError::Late {
                     what,
-                    seconds: patience_ms / 1_000,
+                    seconds: timeout_ms / 1_000,
                 });
             }
             waits(&what);

@@ -116,7 +116,9 @@ struct Globals(BTreeMap<String, Global>);
 impl Globals {
     /// The statements that turn `present` into these. Roles come first, and go last.
     fn differences<'a>(&'a self, present: &'a Self) -> Vec<&'a str> {
-        let (mut revocations, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
+        let mut revocations = Vec::new();
+        let mut first = Vec::new();
+        let mut last = Vec::new();
         // Before any role is altered: CASCADE does not reach the grants of a role that has become a superuser.
         for (name, known) in present.0.iter().filter(|(name, _)| is_grant(name)) {
             let differs = self.0.get(name).is_none_or(|wanted| wanted.set != known.set);
@@ -197,7 +199,8 @@ impl Contents {
         for (oid, old) in &ours {
             if let Some(new) = theirs.get(oid).filter(|new| *new != old) {
                 return Err(PostgresError::Misconfigured(format!(
-                    "role {} was renamed to {} during the upgrade. Hint: rename it back until `matriarch upgrade finish`",
+                    "role {} was renamed to {} during the upgrade. Hint: rename it back until \
+                     `matriarch upgrade finish`",
                     unquoted(old),
                     unquoted(new)
                 )));
@@ -238,7 +241,8 @@ impl Contents {
         with_timeout("copying roles to the other version", SHORT, work).await?;
         match wanted.mismatch(&self.globals(older).await?) {
             Some(name) => Err(PostgresError::Misconfigured(format!(
-                "the roles and their settings differ between the versions: {}. Hint: undo that change, or repeat it as a superuser with options that both versions have",
+                "the roles and their settings differ between the versions: {}. Hint: undo that change, \
+                 or repeat it as a superuser with options that both versions have",
                 unquoted(name.trim_start_matches("with "))
             ))),
             None => Ok(()),

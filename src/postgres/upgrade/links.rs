@@ -33,10 +33,8 @@ const CONTROL_LATER: &str = "global/pg_control.new";
 impl Contents {
     /// The oldest position from which a logical replication slot decodes; `None` if there is no such slot.
     pub async fn oldest_decoded(&self) -> Result<Option<Lsn>, PostgresError> {
-        let (what, sql) = (
-            "list the replication slots",
-            "SELECT restart_lsn FROM pg_replication_slots WHERE slot_type = 'logical' AND restart_lsn IS NOT NULL ORDER BY 1 LIMIT 1",
-        );
+        let what = "list the replication slots";
+        let sql = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_type = 'logical' AND restart_lsn IS NOT NULL ORDER BY 1 LIMIT 1";
         self.session
             .run_sql(None, what, sql, SHORT)
             .await?
@@ -73,11 +71,9 @@ impl UpgradeData {
         tables: &HashSet<PathBuf>,
         decoded: Option<Lsn>,
     ) -> Result<(), PostgresError> {
-        let (control, from, to) = (
-            first.data().control()?,
-            first.data_dir(),
-            self.postgres.data_dir(),
-        );
+        let control = first.data().control()?;
+        let from = first.data_dir();
+        let to = self.postgres.data_dir();
         if control.state != "shut down" {
             return Err(PostgresError::Misconfigured(
                 "the primary was not shut down cleanly".to_owned(),
@@ -105,7 +101,8 @@ impl UpgradeData {
         place.create(self.postgres.owner())?;
         as_owner("create hard links to the data", to, || {
             for (path, meta) in walk(first, &is_needed)? {
-                let (old, new) = (from.join(&path), to.join(&path));
+                let old = from.join(&path);
+                let new = to.join(&path);
                 match relation(&path) {
                     _ if meta.is_dir() => make_dir(&new)?,
                     Some((table, _)) if tables.contains(&table) => fs::hard_link(old, new)?,
@@ -116,9 +113,10 @@ impl UpgradeData {
         })
     }
 
-    /// What this upgraded data directory does not share with the first server's.
+    /// What this upgraded data directory does not share with the main instance's.
     pub fn difference_to(&self, first: &Postgres) -> Result<Difference, PostgresError> {
-        let (control, dir) = (first.data().control()?, self.postgres.data_dir());
+        let control = first.data().control()?;
+        let dir = self.postgres.data_dir();
         let mut manifest = Manifest {
             checkpoint: (control.timeline, control.checkpoint),
             ..Manifest::default()
@@ -251,7 +249,8 @@ impl Assembly {
                     .mode(0o600)
                     .open(path)?
                     .write_all(part)?;
-                (piece, *lacks) = (rest, *lacks - part.len() as u64);
+                piece = rest;
+                *lacks -= part.len() as u64;
                 if *lacks > 0 {
                     break;
                 }
@@ -261,7 +260,7 @@ impl Assembly {
         })
     }
 
-    /// Once everything has arrived: the checkpoint that the first server must have written out.
+    /// Once everything has arrived: the checkpoint that the main instance must have written out.
     pub fn checkpoint(&self) -> Option<(Timeline, Lsn)> {
         self.manifest
             .as_ref()
@@ -269,7 +268,7 @@ impl Assembly {
             .map(|manifest| manifest.checkpoint)
     }
 
-    /// Links the tables of the first server, and makes the directory a database cluster, durably.
+    /// Links the tables of the main instance, and makes the directory a database cluster, durably.
     pub fn link(self, first: &Postgres) -> Result<(), PostgresError> {
         let control = first.data().control()?;
         let is_same = self.checkpoint() == Some((control.timeline, control.checkpoint));
@@ -333,12 +332,13 @@ fn holds_tables(path: &Path, _: &Metadata) -> bool {
 
 /// A path that another node has named, unless it leads out of the directory.
 fn below(dir: &Path, path: &Path) -> io::Result<PathBuf> {
-    match path.components().all(|part| matches!(part, Component::Normal(_))) {
-        true => Ok(dir.join(path)),
-        false => Err(io::Error::other(format!(
+    if path.components().all(|part| matches!(part, Component::Normal(_))) {
+        Ok(dir.join(path))
+    } else {
+        Err(io::Error::other(format!(
             "path {} is outside the data directory",
             path.display()
-        ))),
+        )))
     }
 }
 
@@ -354,12 +354,15 @@ fn relation(path: &Path) -> Option<(PathBuf, &str)> {
 
 /// The files and directories of a server that `takes` accepts, each after its parent.
 fn walk(server: &Postgres, takes: &dyn Fn(&Path, &Metadata) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let (root, version) = (server.data_dir(), format!("PG_{}_", server.version().major));
-    let (mut found, mut left) = (Vec::new(), vec![PathBuf::new()]);
+    let root = server.data_dir();
+    let version = format!("PG_{}_", server.version().major);
+    let mut found = Vec::new();
+    let mut left = vec![PathBuf::new()];
     while let Some(dir) = left.pop() {
         for entry in fs::read_dir(root.join(&dir))? {
             let name = entry?.file_name();
-            let (path, name) = (dir.join(&name), name.to_string_lossy());
+            let path = dir.join(&name);
+            let name = name.to_string_lossy();
             // A tablespace directory may hold other versions and anything else.
             if name.starts_with("pgsql_tmp")
                 || dir.parent() == Some(Path::new(SPACES)) && !name.starts_with(&version)

@@ -1,5 +1,5 @@
 //! What a major upgrade needs of PostgreSQL: a copy that follows by logical replication, pg_upgrade, and two data directories that
-//! change places.
+//! are exchanged.
 //!
 //! | file | what |
 //! |---|---|
@@ -180,7 +180,7 @@ impl Contents {
         Ok(rows.into_iter().filter_map(database).collect())
     }
 
-    /// Collects statistics for the planner. A table that refuses is named in the log.
+    /// Collects statistics for the planner. A failure on a table is logged.
     pub async fn analyze(&self, databases: &[Database]) -> Result<(), PostgresError> {
         // The functions of an index may rely on the usual path; they run as the table's owner.
         const STEPS: &str = "SELECT format('SET search_path = public; ANALYZE %s', oid::regclass) FROM pg_class \
@@ -212,7 +212,7 @@ impl Contents {
             .await
     }
 
-    /// Empties every table, so that its rows can be copied anew.
+    /// Empties every table, so that its rows can be copied again.
     pub async fn empty_all(&self, databases: &[Database]) -> Result<(), PostgresError> {
         self.empty(databases, "relpersistence <> 't'").await
     }

@@ -1,14 +1,14 @@
-//! What stands in the way of an upgrade, or of the change of places: a table of queries, each with its sentence.
+//! The obstacles to an upgrade or its cutover: a table of queries, each with its message.
 
 use super::{Contents, Database, OperatorFiles, SHORT, UpgradeData, in_each};
 use crate::conf::syntax;
-use crate::run::{Program, Programs};
+use crate::run::{Binaries, Program};
 use crate::{PostgresError, files, tablespaces};
 use matriarch_core::config::is_unknown_to;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// What stands in the way of an upgrade, and what an operator should know beforehand; one sentence each.
+/// The obstacles to an upgrade, and what an operator should know beforehand; one message each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacles {
     /// Why it cannot begin.
@@ -28,11 +28,11 @@ pub struct Obstacles {
 /// What follows from a finding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Severity {
-    /// The operator is told.
+    /// It is reported to the operator.
     Note,
     /// The upgrade does not begin.
     Block,
-    /// The same; it may also arise later, and then stops the change of places.
+    /// The same; it may also arise later, and then stops the cutover.
     Stop,
 }
 
@@ -301,7 +301,7 @@ const UPGRADE_MS: &str = "SELECT 1000 + 3 * (SELECT count(*) FROM pg_class WHERE
      + (SELECT count(*) FROM pg_proc WHERE oid >= 16384) + (SELECT count(*) / 4 FROM pg_largeobject_metadata)";
 
 impl Contents {
-    /// What stands in the way of an upgrade to this version in the databases of this server.
+    /// The obstacles to an upgrade to this version in the databases of this server.
     pub async fn obstacles(&self, to: u32, in_place: bool) -> Result<Obstacles, PostgresError> {
         let databases = self.databases().await?;
         let applies = |check: &Check| check.in_place || !in_place;
@@ -399,7 +399,8 @@ impl Contents {
         }
         let applies = &applies;
         let found = in_each(&places, |(database, checks)| async move {
-            let (database, mut found) = (*database, Vec::new());
+            let database = *database;
+            let mut found = Vec::new();
             let checks: Vec<&Check> = checks.iter().filter(|check| applies(check)).collect();
             let names: Vec<String> = checks
                 .iter()
@@ -430,7 +431,7 @@ impl Contents {
 }
 
 impl UpgradeData {
-    /// Adds what stands in the way among this node's files and programs. Blocking.
+    /// Adds the obstacles among this node's files and binaries. Blocking.
     pub fn add_obstacles(&self, to: u32, found: &mut Obstacles) -> Result<(), PostgresError> {
         let dir = self.postgres.setup().real_data_dir();
         for (_, place) in tablespaces(&dir)
@@ -438,15 +439,16 @@ impl UpgradeData {
             .filter(|(_, place)| Path::new(place).starts_with(&dir))
         {
             found.blocks.push(format!(
-                "the tablespace in {place} is inside the data directory. Hint: move its tables to another tablespace, and drop it"
+                "the tablespace in {place} is inside the data directory. Hint: move its tables to \
+                 another tablespace, and drop it"
             ));
         }
         found
             .blocks
             .extend(OperatorFiles(self.postgres.clone()).refused_by(to)?);
-        let programs = Programs {
-            dir: self.programs_of(to)?,
-            ..self.postgres.programs().clone()
+        let binaries = Binaries {
+            dir: self.bin_dir_of(to)?,
+            ..self.postgres.binaries().clone()
         };
         for name in [
             "pg_upgrade",
@@ -457,13 +459,13 @@ impl UpgradeData {
             "pg_restore",
             "psql",
         ] {
-            if !programs.path(name).is_file() {
+            if !binaries.path(name).is_file() {
                 found
                     .blocks
-                    .push(format!("could not find {name} in {}", programs.dir.display()));
+                    .push(format!("could not find {name} in {}", binaries.dir.display()));
             }
         }
-        let places = programs
+        let places = binaries
             .output(
                 Program::new("pg_config", SHORT)
                     .arg("--sharedir")
@@ -473,7 +475,7 @@ impl UpgradeData {
         let Some((share, lib)) = places.trim().split_once('\n') else {
             found.notes.push(format!(
                 "could not find pg_config in {}, so extensions are not checked",
-                programs.dir.display()
+                binaries.dir.display()
             ));
             return Ok(());
         };

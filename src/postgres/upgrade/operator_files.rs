@@ -1,7 +1,7 @@
 //! The operator's configuration files and certificates on their way to another version. Everything here blocks.
 //!
-//! A target instance reads a digest of the settings: one file, without the lines that name the first server's directories and ports. The
-//! files themselves go along when the two change places.
+//! A target instance reads a digest of the settings: one file, without the lines that name the main instance's directories and ports. The
+//! files themselves are carried over at the cutover.
 
 use crate::conf::syntax;
 use crate::conf::syntax::{Setting, settings};
@@ -43,7 +43,7 @@ impl OperatorFiles {
     /// The file in a target instance's data directory that has the operator's settings.
     pub const DIGEST: &str = "matriarch.second.conf";
 
-    /// Whether a parameter names a file or an address of one server, so that a second one must not have it.
+    /// Whether a parameter names a file or an address of one server, so that a target instance must not have it.
     pub fn is_for_one_server(name: &str) -> bool {
         FOR_ONE_SERVER.contains(&name)
     }
@@ -71,7 +71,8 @@ impl OperatorFiles {
     /// Gives a target instance that is about to get the clients all files as they are, without the settings that its version lacks.
     /// `with_logs`: this server never runs again, so its log files go along, too.
     pub fn hand_over(&self, next: &Postgres, with_logs: bool) -> Result<(), PostgresError> {
-        let (config, to) = (&self.0.setup().config_dir, next.data_dir());
+        let config = &self.0.setup().config_dir;
+        let to = next.data_dir();
         for name in ["pg_hba.conf", "pg_ident.conf", "pg_hba.conf.good"] {
             // Where the operator has none, the target instance's own must not come into force.
             files::remove_file(&to.join(name))?;
@@ -79,7 +80,8 @@ impl OperatorFiles {
             self.carry(&config.join(name), &to.join(name), |_, _| true)?;
         }
         for (from, name) in [(config.as_path(), BASE), (self.0.data_dir(), AUTO)] {
-            let (from, to) = (from.join(name), to.join(name));
+            let from = from.join(name);
+            let to = to.join(name);
             if from.is_symlink() {
                 self.carry(&from, &to, |_, _| true)?;
                 continue;
@@ -128,7 +130,8 @@ impl OperatorFiles {
         let gone = words.find(|word| ["clientcert=0", "clientcert=1", "clientcert=no-verify"].contains(word));
         let gone = gone.map(|word| {
             format!(
-                "{}: PostgreSQL {major} does not support {word}. Hint: use clientcert=verify-ca, or remove the option",
+                "{}: PostgreSQL {major} does not support {word}. Hint: use clientcert=verify-ca, or \
+                 remove the option",
                 hba.display()
             )
         });

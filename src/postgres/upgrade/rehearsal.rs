@@ -9,7 +9,7 @@ use crate::{InstanceKind, Postgres, PostgresError, files};
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::error::SqlState;
 
-/// Overrides what roles and databases set, for PostgreSQL's programs.
+/// Overrides what roles and databases set, for PostgreSQL's binaries.
 pub(super) const PGOPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 \
      -c default_transaction_read_only=off -c local_preload_libraries=";
 /// Before version 17.6, binary upgrade mode refuses a limit for slots.
@@ -81,10 +81,8 @@ impl UpgradeData {
 
     /// Restores the roles and the schemas of a running server into this empty database cluster of the same version, as pg_upgrade would.
     pub async fn copy_schema(&self, from: &Postgres) -> Result<(), PostgresError> {
-        let (programs, file) = (
-            self.postgres.programs(),
-            &self.postgres.data_dir().join("pgsql_tmp.sql"),
-        );
+        let binaries = self.postgres.binaries();
+        let file = &self.postgres.data_dir().join("pgsql_tmp.sql");
         let dump = Program::long("pg_dumpall")
             .waiting_up_to(LONG)
             .args([
@@ -108,7 +106,7 @@ impl UpgradeData {
             ])
             .arg("--file")
             .arg(file);
-        programs.run(dump.env("PGOPTIONS", PGOPTIONS)).await?;
+        binaries.run(dump.env("PGOPTIONS", PGOPTIONS)).await?;
         let restore = |server: PrivateServer| async move {
             let psql = Program::long("psql").working_through(&server.data_dir)
                 .args([
@@ -126,7 +124,7 @@ impl UpgradeData {
                 // The dump has the frozen IDs of the real cluster, and pg_upgrade compares them with this control file.
                 .arg("--command=UPDATE pg_catalog.pg_database d SET datfrozenxid = t.datfrozenxid, datminmxid = t.datminmxid \
                       FROM pg_catalog.pg_database t WHERE t.datname = 'template0'");
-            programs
+            binaries
                 .run(psql.env("PGOPTIONS", format!("{PGOPTIONS} -c client_min_messages=error")))
                 .await
         };
@@ -166,19 +164,18 @@ impl UpgradeData {
 
 impl Contents {
     /// The indexes, constraints and generated columns of a database on the primary that cannot be computed without a search path, each
-    /// with PostgreSQL's message; with `views`, also the materialized views. It is judged by a few rows, and nothing is changed.
+    /// with PostgreSQL's message; with `views`, also the materialized views. Only a few rows are tested, and nothing is changed.
     pub(super) async fn depend_on_search_path(
         &self,
         database: &str,
         views: bool,
     ) -> Result<Vec<String>, PostgresError> {
-        let (what, sql) = (
-            "try the expressions of the schema",
-            include_str!("expressions.sql").replace("{views}", &views.to_string()),
-        );
+        let what = "try the expressions of the schema";
+        let sql = include_str!("expressions.sql").replace("{views}", &views.to_string());
         let trials = self.session.run_sql(Some(database), what, &sql, LONG).await?;
         let work = async {
-            let (live, mut found) = (self.session.connections.connect_to(database).await?, Vec::new());
+            let live = self.session.connections.connect_to(database).await?;
+            let mut found = Vec::new();
             live.run(what, "SET statement_timeout = '2s'").await?;
             for [object, owner, query] in trials
                 .into_iter()

@@ -83,7 +83,7 @@ impl Replication {
         Ok(created.await?.into_iter().max().unwrap_or_default())
     }
 
-    /// The number of slots from which a copy follows, or can: a slot that has lost its log is of no use.
+    /// The number of slots from which a copy follows, or can: a slot that has lost its WAL is of no use.
     pub async fn upgrade_slots(&self) -> Result<usize, PostgresError> {
         let sql =
             format!("SELECT FROM pg_replication_slots WHERE {SLOTS} AND wal_status IS DISTINCT FROM 'lost'");
@@ -202,14 +202,14 @@ impl Replication {
 
     /// Has the subscriptions rest, or go on from where they were.
     pub async fn enable_subscriptions(&self, databases: &[Database], on: bool) -> Result<(), PostgresError> {
-        let word = if on { "ENABLE" } else { "DISABLE" };
-        let sql = format!("{QUIET}; ALTER SUBSCRIPTION {NAME} {word}");
+        let keyword = if on { "ENABLE" } else { "DISABLE" };
+        let sql = format!("{QUIET}; ALTER SUBSCRIPTION {NAME} {keyword}");
         let what = "pause or resume logical replication";
         self.session.run_in_each(databases, what, &sql, SHORT).await
     }
 
     async fn unsubscribe(&self, database: &str) -> Result<(), PostgresError> {
-        // Not in one transaction, and without a word to the other server, which may be gone.
+        // Not in one transaction, and without contacting the other server, which may be gone.
         let what = "stop logical replication";
         let exists = subscription();
         if self.rows(Some(database), what, &exists).await?.is_empty() {
@@ -284,7 +284,8 @@ impl Replication {
             .concat()
             .concat();
         let sql = format!(
-            "DO $d$ BEGIN FOR n IN 1..{} LOOP EXIT WHEN pg_current_xact_id() >= {}::xid8; ROLLBACK; END LOOP; ROLLBACK; END $d$",
+            "DO $d$ BEGIN FOR n IN 1..{} LOOP EXIT WHEN pg_current_xact_id() >= {}::xid8; ROLLBACK; END \
+             LOOP; ROLLBACK; END $d$",
             most.min(i32::MAX.cast_unsigned()),
             escape_literal(&next)
         );
@@ -394,7 +395,8 @@ impl Replication {
     }
 
     async fn sequences_in(&self, database: &str) -> Result<Sequences, PostgresError> {
-        let (what, mut all) = ("read the sequence values", Sequences::new());
+        let what = "read the sequence values";
+        let mut all = Sequences::new();
         let whole = |row: Vec<String>| <[String; 3]>::try_from(row).ok();
         loop {
             let sql = format!(
@@ -409,7 +411,7 @@ impl Replication {
                 .filter_map(whole)
                 .partition(|[_, value, _]| !value.is_empty());
             all.extend(known);
-            // What was set and not given out yet only the sequence itself says. The planner's time grows with the square of a union's
+            // Only the sequence itself has a value that was set but not yet used. The planner's time grows with the square of a union's
             // length, so each is a statement.
             let each = |[name, ..]: &[String; 3]| {
                 format!(
@@ -479,7 +481,8 @@ impl WorkerError {
         const PERMANENT: [&str; 14] = [
             "0A", "21", "22", "23", "2B", "2F", "38", "39", "3F", "42", "54", "55000", "58P01", "P0",
         ];
-        let (mut error, mut table) = (None, None);
+        let mut error = None;
+        let mut table = None;
         for line in lines {
             // The context continues on lines without a prefix.
             let relation = line
@@ -492,7 +495,8 @@ impl WorkerError {
                     .and_then(|rest| rest.split_once(" ERROR:  "))
                 && time.replace('.', "").parse().is_ok_and(|at: u64| at >= since_ms)
             {
-                (error, table) = (Some((code, message)), None);
+                error = Some((code, message));
+                table = None;
             }
         }
         let (code, message) = error?;

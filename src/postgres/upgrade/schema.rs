@@ -395,7 +395,8 @@ impl Contents {
     /// Gives the objects of this target instance the owners that they have in `wanted`, because REASSIGN OWNED fires no event trigger.
     /// What fails here is found by the comparison. Returns its objects afterwards.
     pub async fn adopt_owners(&self, wanted: &Schemas) -> Result<Schemas, PostgresError> {
-        let (present, mut is_changed) = (self.schemas().await?, false);
+        let present = self.schemas().await?;
+        let mut is_changed = false;
         for (ours, theirs) in present.pairs(wanted) {
             for step in theirs.owners_for(ours) {
                 is_changed = true;
@@ -429,7 +430,7 @@ impl Contents {
                 name, is_populated, ..
             } in views
             {
-                if let Err(why) = self.adopt_view(primary, database, (name, *is_populated)).await {
+                if let Err(why) = self.adopt_view(primary, database, name, *is_populated).await {
                     return Err(PostgresError::Misconfigured(format!(
                         "materialized view {name} in database {database} would be stale: {why}"
                     )));
@@ -443,7 +444,8 @@ impl Contents {
     pub async fn require_equal(
         &self,
         ours: &Schemas,
-        (other, theirs): (&Self, &Schemas),
+        other: &Self,
+        theirs: &Schemas,
         majors: (u32, u32),
     ) -> Result<(), PostgresError> {
         let mut found = ours.differences(theirs, majors);
@@ -482,7 +484,8 @@ impl Contents {
             return Ok(());
         }
         Err(PostgresError::Misconfigured(format!(
-            "the schemas of the two versions differ: {}. Hint: undo the change (see Troubleshooting in docs/upgrade.md)",
+            "the schemas of the two versions differ: {}. Hint: undo the change (see Troubleshooting in \
+             docs/upgrade.md)",
             listed(found)
         )))
     }
@@ -517,7 +520,8 @@ fn listed(mut found: Vec<String>) -> String {
 impl PrivateServer {
     /// The objects of every database.
     pub(super) async fn schemas(&self) -> Result<Schemas, PostgresError> {
-        let (sql, mut all) = (format!("{NEUTRAL}; {}", objects()), Vec::new());
+        let sql = format!("{NEUTRAL}; {}", objects());
+        let mut all = Vec::new();
         for name in self.rows("template1", DATABASES).await?.concat() {
             all.push(Schema::new(&name, self.rows(&name, &sql).await?));
         }
@@ -531,7 +535,8 @@ impl Schemas {
         match self.differences(upgraded, majors) {
             found if found.is_empty() => Ok(()),
             found => Err(PostgresError::Misconfigured(format!(
-                "pg_upgrade did not preserve the schema: {}. Hint: drop these objects, and re-create them after the upgrade",
+                "pg_upgrade did not preserve the schema: {}. Hint: drop these objects, and re-create \
+                 them after the upgrade",
                 listed(found)
             ))),
         }
@@ -627,7 +632,8 @@ mod tests {
 
     #[test]
     fn a_server_is_compared_with_its_own_past_by_definitions_too() {
-        let (before, mut after) = (schema(&["view v|a|r|1"]), schema(&["view v|a|r|2"]));
+        let before = schema(&["view v|a|r|1"]);
+        let mut after = schema(&["view v|a|r|2"]);
         assert_eq!(after.change_since(&before).as_deref(), Some("view v was changed"));
         assert_eq!(
             after

@@ -28,7 +28,8 @@ impl Wal {
     pub async fn archive_final_segment(&self) -> Result<(), PostgresError> {
         let control = self.postgres.control().await?;
         if control.state == "shut down" && files::exists(&self.dir().join("archive_status").join(HOLD)) {
-            let why = "archiving is suspended, because the archive may hold another server's timeline of this number";
+            let why = "archiving is suspended, because the archive may hold another server's timeline of this \
+                 number";
             return Err(crate::run::Program::failed("archive_command", why.to_owned()));
         }
         let Some((command, pending)) = self
@@ -51,10 +52,8 @@ impl Wal {
     }
 
     async fn run_archive_command(&self, command: &str, name: &str) -> Result<(), PostgresError> {
-        let (dir, line) = (
-            self.postgres.data_dir().to_string_lossy(),
-            expand_placeholders(command, name),
-        );
+        let dir = self.postgres.data_dir().to_string_lossy();
+        let line = expand_placeholders(command, name);
         let args = ["-c", SCRIPT, "archive", &dir, &line].map(str::to_owned);
         self.postgres
             .run_command("sh", &args, &[], DEADLINE)

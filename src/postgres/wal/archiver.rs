@@ -136,7 +136,8 @@ impl Archiver {
             return Ok(None);
         }
         self.restore_command = ungated(&text("restore_command")?.unwrap_or_default()).to_owned();
-        (self.peers, self.hangs) = (peers, false);
+        self.peers = peers;
+        self.hangs = false;
         let segment = number("segment")?.unwrap_or_default();
         let failed = text("last_failed_wal")?.and_then(|name| WalFile::parse(&name, segment));
         let server = Server {
@@ -179,7 +180,8 @@ impl Archiver {
     /// # Errors
     /// The server does not answer.
     pub async fn switch_segment(&self) -> Result<(), PostgresError> {
-        let (what, sql) = ("switch to a new WAL segment", "SELECT pg_catalog.pg_switch_wal()");
+        let what = "switch to a new WAL segment";
+        let sql = "SELECT pg_catalog.pg_switch_wal()";
         self.session.connections.rows(what, sql, &[]).await.map(drop)
     }
 
@@ -205,11 +207,16 @@ impl Archiver {
     /// Waits until the standby streams, or has replayed what the archive has, or the archive stalls.
     async fn drain(&self) -> Result<(), PostgresError> {
         let begun = clock::now();
-        let (mut replayed, mut since, mut idle) = (None, begun, 0);
+        let mut replayed = None;
+        let mut since = begun;
+        let mut idle = 0;
         loop {
-            let (probe, now) = (self.session.probe().await?, clock::now());
+            let probe = self.session.probe().await?;
+            let now = clock::now();
             if probe.replayed != replayed {
-                (replayed, since, idle) = (probe.replayed, now, 0);
+                replayed = probe.replayed;
+                since = now;
+                idle = 0;
             }
             let calls = self
                 .postgres
@@ -241,8 +248,10 @@ impl Archiver {
     async fn install(&self, file: &WalFile, name: &str, bytes: Vec<u8>) -> Result<bool, PostgresError> {
         // Beside the target, which may be on another file system than the data directory.
         let staging = self.postgres.wal().dir().join(STAGING);
-        let (fresh, target) = (staging.join(name), self.postgres.wal().dir().join(name));
-        let (dir, path) = (staging.clone(), fresh.clone());
+        let fresh = staging.join(name);
+        let target = self.postgres.wal().dir().join(name);
+        let dir = staging.clone();
+        let path = fresh.clone();
         let write = move |postgres: &Postgres| {
             files::remove_tree(&dir)?;
             files::make_dir_as_owner(&dir, 0o700)?;
@@ -263,7 +272,8 @@ impl Archiver {
     /// Copies a file from the first standby that has it intact; returns whether one did.
     async fn copy_from_peer(&self, file: &WalFile, name: &str) -> Result<bool, PostgresError> {
         const READ: &str = "SELECT pg_catalog.pg_read_binary_file($1::text, 0, $2::bigint, true)";
-        let (path, size) = (format!("pg_wal/{name}"), self.server.segment);
+        let path = format!("pg_wal/{name}");
+        let size = self.server.segment;
         let end = match file {
             WalFile::Segment(_, at) => Lsn(at.0 + size),
             _ => Lsn(0),
@@ -304,7 +314,8 @@ impl Store for Archiver {
             return Ok(Lookup::NotFound);
         }
         let size = self.server.segment;
-        let (name, scratch) = (file.name(size), self.postgres.data_dir().join(SCRATCH));
+        let name = file.name(size);
+        let scratch = self.postgres.data_dir().join(SCRATCH);
         let empty = |postgres: &Postgres| {
             let scratch = postgres.data_dir().join(SCRATCH);
             files::remove_tree(&scratch)?;
@@ -382,7 +393,8 @@ impl Postgres {
         path: &str,
     ) -> Result<(), Lookup> {
         // `%r` names the oldest possible segment, so that the command cleans up nothing.
-        let (name, oldest) = (file.name(segment), "0".repeat(24));
+        let name = file.name(segment);
+        let oldest = "0".repeat(24);
         let line = expand(command, &[("%p", path), ("%f", &name), ("%r", &oldest)]);
         let script = r#"cd "$1" && eval "$2" >/dev/null 2>&1"#;
         let args = ["-c", script, "restore", &self.data_dir().to_string_lossy(), &line].map(str::to_owned);
@@ -425,7 +437,7 @@ impl Postgres {
         Ok(())
     }
 
-    /// Otherwise the archiver looks at its queue only once a minute.
+    /// Otherwise the archiver checks its queue only once a minute.
     fn wake_archiver(&self) {
         let processes = self.server_processes();
         let is_archiver = |title: &str| title.split([' ', '\0']).any(|word| word == "archiver");
@@ -443,9 +455,10 @@ impl Postgres {
         Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
     }
 
-    /// Adds what the files in pg_wal say; blocking.
+    /// Adds the state of the files in pg_wal; blocking.
     fn read_queue(&self, mut server: Server) -> Result<Server, PostgresError> {
-        let (wal, status) = (self.wal().dir(), self.status_dir());
+        let wal = self.wal().dir();
+        let status = self.status_dir();
         let list = |dir: &Path| {
             let gone = || PostgresError::file("list the directory", dir)(io::ErrorKind::NotFound.into());
             files::names(dir)?.ok_or_else(gone)
@@ -525,7 +538,8 @@ fn compare(fetched: &Path, local: &Path) -> io::Result<Lookup> {
         file.take(1 << 20).read_to_end(&mut bytes).map(|_| bytes)
     };
     loop {
-        let (theirs, ours) = (chunk(&mut theirs)?, chunk(&mut ours)?);
+        let theirs = chunk(&mut theirs)?;
+        let ours = chunk(&mut ours)?;
         match (theirs == ours, ours.starts_with(&theirs)) {
             (true, _) if ours.is_empty() => return Ok(Lookup::Found),
             (true, _) => {}

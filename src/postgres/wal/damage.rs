@@ -75,7 +75,7 @@ impl Wal {
             );
             if self
                 .postgres
-                .programs()
+                .binaries()
                 .watch(program, |_| (), |_| ())
                 .await?
                 .success
@@ -111,7 +111,7 @@ impl Wal {
         let control = self.postgres.control().await?;
         let range = start.0..start.0 + control.segment;
         let program = waldump(&dir, timeline, range, control.segment, true);
-        let finished = self.postgres.programs().watch(program, |_| (), |_| ()).await?;
+        let finished = self.postgres.binaries().watch(program, |_| (), |_| ()).await?;
         if finished.success {
             return Ok(true);
         }
@@ -131,7 +131,8 @@ impl Wal {
 /// The 32-bit number at a position of the WAL in `dir`; blocking.
 fn read_word(dir: &Path, timeline: Timeline, at: u64, control: &Control) -> io::Result<u64> {
     let path = dir.join(segment_name(timeline, at, control.segment));
-    let (mut bytes, _as_owner) = ([0; 4], files::as_owner());
+    let mut bytes = [0; 4];
+    let _as_owner = files::as_owner();
     File::open(path)?.read_exact_at(&mut bytes, at % control.segment.max(1))?;
     Ok(u64::from(u32::from_ne_bytes(bytes)))
 }

@@ -75,8 +75,11 @@ impl DiscardedWal {
         let mut own = wal.ancestors(end.timeline)?;
         own.push((end.timeline, end.lsn));
         let departure = history.departure(&own);
-        let (present, size) = (wal.segments(control.segment)?, control.segment);
-        let (mut from, mut names, mut commits) = (departure.unwrap_or(control.redo).0, Vec::new(), 0);
+        let present = wal.segments(control.segment)?;
+        let size = control.segment;
+        let mut from = departure.unwrap_or(control.redo).0;
+        let mut names = Vec::new();
+        let mut commits = 0;
         for (timeline, until) in own {
             if until.0 <= from {
                 continue;
@@ -94,7 +97,8 @@ impl DiscardedWal {
         if names.is_empty() {
             return Ok(None);
         }
-        let (this, discarded) = (self.clone(), names.len());
+        let this = self.clone();
+        let discarded = names.len();
         let (dir, kept) =
             files::run_blocking(move || this.copy(end, &names, size, departure.is_some())).await?;
         Ok(Some(KeptWal {

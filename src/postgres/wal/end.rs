@@ -49,7 +49,8 @@ impl Record {
 
     /// The end of the record: its length excludes the page headers inside it, and a switch record fills its segment.
     pub(crate) fn end(self, control: &Control) -> Lsn {
-        let (page, segment) = (control.page.max(1), control.segment.max(1));
+        let page = control.page.max(1);
+        let segment = control.segment.max(1);
         let mut end = self.at.0;
         let mut left = self.length;
         loop {
@@ -176,7 +177,7 @@ impl Wal {
     ) -> Result<(), PostgresError> {
         let program = waldump(&self.dir(), timeline, range, segment, false);
         // pg_waldump ends with an error or at the end of the last file; the records before that count.
-        let finished = self.postgres.programs().watch(program, each, |_| ()).await?;
+        let finished = self.postgres.binaries().watch(program, each, |_| ()).await?;
         if finished.was_interrupted() {
             return Err(Program::failed("pg_waldump", finished.last_lines));
         }
@@ -261,7 +262,8 @@ pub(crate) mod tests {
 
     #[test]
     fn segment_names_and_positions_convert_in_both_directions() {
-        let (timeline, at) = (Timeline(19), 0x12_0300_0028);
+        let timeline = Timeline(19);
+        let at = 0x12_0300_0028;
         let name = segment_name(timeline, at, 16 << 20);
         assert_eq!(name, "000000130000001200000003");
         assert_eq!(segment_of(&name, 16 << 20), Some((timeline, 0x12_0300_0000)));
@@ -286,8 +288,8 @@ pub(crate) mod tests {
 
     #[test]
     fn records() {
-        let line = "rmgr: XLOG        len (rec/tot):    114/   114, tx:          0, lsn: 0/02000060, prev 0/02000028, \
-                    desc: CHECKPOINT_ONLINE redo 0/2000028";
+        let line = "rmgr: XLOG        len (rec/tot):    114/   114, tx:          0, lsn: 0/02000060, prev \
+             0/02000028, desc: CHECKPOINT_ONLINE redo 0/2000028";
         let record = Record::parse(line).unwrap();
         assert_eq!(
             record,

@@ -43,7 +43,7 @@ impl Wal {
                 Entry::Vacant(new) => new.insert(self.ancestors(timeline)?),
             };
             if let Some((parent, fork)) = self.parent_of(&names, &half, ancestors, start, size)
-                && is_half(&path, &parent, fork).unwrap_or_else(|why| skip_unreadable(&path, &why))
+                && is_incomplete(&path, &parent, fork).unwrap_or_else(|why| skip_unreadable(&path, &why))
             {
                 half.push(path);
             }
@@ -56,7 +56,8 @@ impl Wal {
         let half = self.half_segments()?;
         for path in &half {
             tracing::warn!(
-                "removing incomplete WAL segment {}: it contains only part of the same segment of the parent timeline",
+                "removing incomplete WAL segment {}: it contains only part of the same segment of the \
+                 parent timeline",
                 path.display()
             );
             files::remove_file(path)?;
@@ -102,7 +103,7 @@ fn skip_unreadable(path: &Path, why: &io::Error) -> bool {
 }
 
 /// Whether `child` starts like `parent` but is zero from some point before the fork to its end, where `parent` is not.
-fn is_half(child: &Path, parent: &Path, fork: u64) -> io::Result<bool> {
+fn is_incomplete(child: &Path, parent: &Path, fork: u64) -> io::Result<bool> {
     let (mut child, mut parent) = {
         let _as_owner = crate::files::as_owner();
         (File::open(child)?, File::open(parent)?)
@@ -114,8 +115,10 @@ fn is_half(child: &Path, parent: &Path, fork: u64) -> io::Result<bool> {
         return Ok(false);
     }
     child.rewind()?;
-    let (mut at, mut differs) = (0, false);
-    let (mut ours, mut theirs) = (vec![0; CHUNK], vec![0; CHUNK]);
+    let mut at = 0;
+    let mut differs = false;
+    let mut ours = vec![0; CHUNK];
+    let mut theirs = vec![0; CHUNK];
     loop {
         let length = child.read(&mut ours)?;
         let (Some(ours), Some(theirs)) = (ours.get(..length), theirs.get_mut(..length)) else {
@@ -179,7 +182,7 @@ mod tests {
             std::fs::write(&paths[0], child).unwrap();
             std::fs::write(&paths[1], &parent).unwrap();
             assert_eq!(
-                is_half(&paths[0], &paths[1], FORK as u64).unwrap(),
+                is_incomplete(&paths[0], &paths[1], FORK as u64).unwrap(),
                 expected,
                 "{what}"
             );
@@ -188,11 +191,11 @@ mod tests {
         std::fs::write(&paths[0], segment(&[(0..1_000, 7)])).unwrap();
         std::fs::write(&paths[1], segment(&[(0..1_000, 7)])).unwrap();
         assert!(
-            !is_half(&paths[0], &paths[1], FORK as u64).unwrap(),
+            !is_incomplete(&paths[0], &paths[1], FORK as u64).unwrap(),
             "the parent has no more"
         );
         let gone = dir.path().join("gone");
-        let error = is_half(&paths[0], &gone, FORK as u64).unwrap_err();
+        let error = is_incomplete(&paths[0], &gone, FORK as u64).unwrap_err();
         assert!(!skip_unreadable(&gone, &error), "what cannot be compared stays");
     }
 }

@@ -29,7 +29,8 @@ const INTERRUPTS: (u32, Duration) = (40, Duration::from_millis(2));
 
 fn prefix() -> String {
     format!(
-        "{TRAP}[ ! -e {GATE} ] || [ -e recovery.signal ] || {{ [ -s {GATE} ] && echo %f | grep -qf {GATE}; }} || exit 1; "
+        "{TRAP}[ ! -e {GATE} ] || [ -e recovery.signal ] || {{ [ -s {GATE} ] && echo %f | grep -qf \
+         {GATE}; }} || exit 1; "
     )
 }
 

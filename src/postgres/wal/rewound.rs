@@ -46,15 +46,18 @@ impl Postgres {
 
     /// The segments to fetch, and their size in bytes; blocking.
     fn missing_after_rewind(&self) -> Result<(Vec<WalFile>, u64), PostgresError> {
-        let (control, path) = (self.data().control()?, self.data_dir().join("backup_label"));
-        let (timeline, size) = (control.recovery_timeline, control.segment);
+        let control = self.data().control()?;
+        let path = self.data_dir().join("backup_label");
+        let timeline = control.recovery_timeline;
+        let size = control.segment;
         // There is no label if no rewind was required.
         let Some(label) = files::read(&path)? else {
             return Ok((Vec::new(), size));
         };
         let invalid = || PostgresError::file("parse the file", &path)(std::io::ErrorKind::InvalidData.into());
         let start = start_of(&label).ok_or_else(invalid)?;
-        let (ancestors, present) = (self.wal().ancestors(timeline)?, self.wal().segments(size)?);
+        let ancestors = self.wal().ancestors(timeline)?;
+        let present = self.wal().segments(size)?;
         Ok((missing(start, &ancestors, timeline, &present, size), size))
     }
 
@@ -66,7 +69,8 @@ impl Postgres {
             return Ok(failure);
         }
         let install = move |postgres: &Self| {
-            let (fetched, name) = (postgres.data_dir().join(FETCHED), file.name(size));
+            let fetched = postgres.data_dir().join(FETCHED);
+            let name = file.name(size);
             let bytes = {
                 let _as_owner = files::as_owner();
                 std::fs::read(&fetched).map_err(PostgresError::file("read the restored file", &fetched))?

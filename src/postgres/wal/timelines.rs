@@ -80,7 +80,8 @@ impl Wal {
     pub fn restore_partial_segments(&self) -> Result<(), PostgresError> {
         let names = files::names(&self.dir())?.unwrap_or_default();
         for name in names.iter().filter_map(|name| name.strip_suffix(".partial")) {
-            let (path, owner) = (self.dir().join(name), self.postgres.owner());
+            let path = self.dir().join(name);
+            let owner = self.postgres.owner();
             let partial = files::with_suffix(&path, ".partial");
             // A checkpoint may remove the file at any time.
             let size = partial.metadata().map_or(0, |meta| meta.len());
@@ -136,7 +137,8 @@ impl Wal {
         }
         if let Some(timeline) = self.unreached_timeline(&self.postgres.data().control()?)? {
             tracing::warn!(
-                "the promotion to timeline {timeline} was interrupted before it accepted writes; removing the files of that timeline"
+                "the promotion to timeline {timeline} was interrupted before it accepted writes; \
+                 removing the files of that timeline"
             );
             for dir in [self.dir().join("archive_status"), self.dir()] {
                 remove_with_prefix(&dir, &format!("{:08X}", timeline.0))?;

@@ -39,7 +39,8 @@ impl BackupInfo {
         let label = &self.label;
         if self.has_errors {
             Err(permanent!(
-                "backup {label} contains pages with invalid checksums, so the primary's data is damaged. Hint: `pgbackrest info --set={label}` lists the files"
+                "backup {label} contains pages with invalid checksums, so the primary's data is \
+                 damaged. Hint: `pgbackrest info --set={label}` lists the files"
             ))
         } else {
             Ok(())
@@ -199,7 +200,8 @@ impl Catalog {
         let timeline = self.timeline;
         let Some(oldest) = self.usable().next() else {
             return Err(permanent!(
-                "the repository has no backup from which timeline {timeline} can be recovered. Hint: see `matriarch backup list`"
+                "the repository has no backup from which timeline {timeline} can be recovered. Hint: \
+                 see `matriarch backup list`"
             ));
         };
         let ends_by = |backup: &BackupInfo, us: i64| backup.stop_ms.cast_signed().saturating_mul(1_000) <= us;
@@ -213,10 +215,23 @@ impl Catalog {
             if let RecoveryTarget::Time(us) = target
                 && let Some(misdated) = self.usable().rfind(|backup| ends_by(backup, *us))
             {
-                return permanent!("no backup is known to precede {target}: backup {} is dated before its predecessor, so a clock was wrong. Hint: use an LSN as the target; see Clocks in docs/backup.md", misdated.label);
+                return permanent!(
+                    "no backup is known to precede {target}: backup {} is dated before its predecessor, \
+                     so a clock was wrong. Hint: use an LSN as the target; see Clocks in docs/backup.md",
+                    misdated.label
+                );
             }
-            let more = if self.is_upgraded { "; for backups from before a major upgrade, see Backups in docs/upgrade.md" } else { "" };
-            permanent!("{target} is before the end of the oldest usable backup. Hint: the earliest target is {} (LSN {}){more}", utc(oldest.stop_ms), oldest.wal.end)
+            let more = if self.is_upgraded {
+                "; for backups from before a major upgrade, see Backups in docs/upgrade.md"
+            } else {
+                ""
+            };
+            permanent!(
+                "{target} is before the end of the oldest usable backup. Hint: the earliest target is \
+                 {} (LSN {}){more}",
+                utc(oldest.stop_ms),
+                oldest.wal.end
+            )
         })?;
         let reach = self.reach(backup.wal.start);
         let end = self.end_for(target);
@@ -268,21 +283,25 @@ impl Catalog {
     /// Why recovery from this backup ends before its target.
     pub fn unreachable(&self, target: &RecoveryTarget, backup: &BackupInfo) -> Failure {
         let reach = self.reach(backup.wal.start);
-        match reach < self.end_for(target) {
-            true => permanent!(
-                "could not reach {target}: WAL segment {} is missing from the archive. Hint: choose a target before LSN {reach}, or a time or LSN after the end of a later backup",
+        if reach < self.end_for(target) {
+            permanent!(
+                "could not reach {target}: WAL segment {} is missing from the archive. Hint: choose a \
+                 target before LSN {reach}, or a time or LSN after the end of a later backup",
                 self.segment_name(reach)
-            ),
-            false if *target == RecoveryTarget::Latest => {
-                let last = Lsn(reach.0.saturating_sub(self.segment));
-                permanent!(
-                    "recovery ended before the end of the archive: WAL segment {} or an earlier one is damaged. Hint: run `pgbackrest verify`, and choose a time or an LSN before that segment ({last})",
-                    self.segment_name(last)
-                )
-            }
-            false => permanent!(
-                "recovery ended before {target}: the target is not in the WAL that could be read from the archive. Hint: check the target, and see `matriarch status`"
-            ),
+            )
+        } else if *target == RecoveryTarget::Latest {
+            let last = Lsn(reach.0.saturating_sub(self.segment));
+            permanent!(
+                "recovery ended before the end of the archive: WAL segment {} or an earlier one is \
+                     damaged. Hint: run `pgbackrest verify`, and choose a time or an LSN before that \
+                     segment ({last})",
+                self.segment_name(last)
+            )
+        } else {
+            permanent!(
+                "recovery ended before {target}: the target is not in the WAL that could be read from \
+                 the archive. Hint: check the target, and see `matriarch status`"
+            )
         }
     }
 }

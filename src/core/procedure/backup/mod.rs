@@ -99,7 +99,8 @@ pub(super) fn primary<'a>(view: &'a View<'_>) -> Result<&'a Report, Refusal> {
         .filter(|suspended| Some(*suspended) == repository)
     {
         Some(name) => Err(refusal!(
-            "this cluster was created from {name}, and does not write to it. Hint: if its data is correct and the original cluster is gone, run `matriarch backup resume`"
+            "this cluster was created from {name}, and does not write to it. Hint: if its data is \
+             correct and the original cluster is gone, run `matriarch backup resume`"
         )),
         None => Ok(primary),
     }
@@ -109,7 +110,8 @@ pub(super) fn require_repository(report: &Report) -> Result<(), Refusal> {
     match &report.monitoring.repository {
         Some(_) => Ok(()),
         None => Err(refusal!(
-            "backups are not configured on {}. Hint: set backup.repository in every node file, and run `matriarch reload`",
+            "backups are not configured on {}. Hint: set backup.repository in every node file, and run \
+             `matriarch reload`",
             report.member()
         )),
     }

@@ -32,19 +32,22 @@ pub fn judge(
                 .filter(|(_, at_ms)| newest_ms < Some(*at_ms))
             {
                 Some((label, _)) => Err(permanent!(
-                    "{name} has backup {label} on the primary, but not here. Hint: mount the same storage on every node"
+                    "{name} has backup {label} on the primary, but not here. Hint: mount the same \
+                     storage on every node"
                 )),
                 None => Ok(Verdict::Use),
             }
         }
         Some((system_id, _)) if !state.is_superseded(system_id) => Err(permanent!(
-            "{name} belongs to another cluster, with system identifier {system_id}. Hint: change backup.repository or backup.stanza"
+            "{name} belongs to another cluster, with system identifier {system_id}. Hint: change \
+             backup.repository or backup.stanza"
         )),
         None if primary.is_some() => Err(permanent!(
             "{name} exists on the primary, but not here. Hint: mount the same storage on every node"
         )),
         None if state.backups.repository.as_deref() == Some(name) => Err(permanent!(
-            "{name} held backups, and is now empty. Hint: mount its storage; to start again without them, set another backup.stanza"
+            "{name} held backups, and is now empty. Hint: mount its storage; to start again without \
+             them, set another backup.stanza"
         )),
         _ if !serves => Err(transient!("the primary has not prepared {name} yet")),
         Some(_) => Ok(Verdict::Upgrade),

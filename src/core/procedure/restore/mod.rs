@@ -1,4 +1,4 @@
-//! A restore from the backup repository: its phases, and every transition between them. `docs/design.md`, "Backups and restores", says
+//! A restore from the backup repository: its phases, and every transition between them. `docs/design.md`, "Backups and restores", explains
 //! why they are safe.
 //!
 //! ```text
@@ -28,7 +28,7 @@ use crate::decide::slots::is_promotable;
 use crate::decide::view::{View, streams};
 
 /// How long a phase waits for the archive, or for a member that is unreachable, seconds.
-const PATIENCE_S: u64 = 60;
+const TIMEOUT_S: u64 = 60;
 
 pub(super) fn kind(restore: &Restore) -> &'static str {
     if restore.plan.mode == RestoreMode::Test {
@@ -40,7 +40,7 @@ pub(super) fn kind(restore: &Restore) -> &'static str {
 
 pub(super) fn phase(restore: &Restore) -> Phase {
     let (name, limit) = match restore.phase {
-        Archive => ("archive", Limit::Deadline(PATIENCE_S)),
+        Archive => ("archive", Limit::Deadline(TIMEOUT_S)),
         Prepare => ("prepare", Limit::Progress),
         Ready => ("ready", Limit::Operator),
         Seal => ("seal", Limit::Progress),
@@ -181,7 +181,8 @@ fn choose_member(
             .ok_or_else(|| {
                 refusal!(
                     NotYet,
-                    "no suitable standby with a repository is streaming. Hint: see `matriarch list`; for a side copy or a restore test, --member can name the primary"
+                    "no suitable standby with a repository is streaming. Hint: see `matriarch list`; \
+                     for a side copy or a restore test, --member can name the primary"
                 )
             })?,
     };
@@ -204,7 +205,8 @@ fn choose_member(
         let settings = view.settings;
         if settings.synchronous_mode != SyncMode::Off && settings.synchronous_mode_strict && others == 0 {
             return Err(refusal!(
-                "without {member}, synchronous_mode_strict would block all commits. Hint: add a standby, or turn the setting off"
+                "without {member}, synchronous_mode_strict would block all commits. Hint: add a \
+                 standby, or turn the setting off"
             ));
         }
     }
@@ -251,7 +253,8 @@ pub(super) fn request(view: &View<'_>, request: &BackupRequest) -> Result<Propos
     if found.next().is_some() {
         return Err(refusal!(
             Conflict,
-            "both a side copy and a restore of the cluster are in progress. Hint: find the procedure ID with `matriarch restore status`, and run `matriarch restore finish ID`"
+            "both a side copy and a restore of the cluster are in progress. Hint: find the procedure ID \
+             with `matriarch restore status`, and run `matriarch restore finish ID`"
         ));
     }
     let step = match (request, &restore.phase) {
@@ -288,7 +291,8 @@ fn cutover(
     if is_overtaken(restore, view.state) || timeline != view.state.reserved {
         return Err(refusal!(
             Conflict,
-            "the copy is being replaced, because the primary has changed. Hint: see `matriarch restore status`"
+            "the copy is being replaced, because the primary has changed. Hint: see `matriarch restore \
+             status`"
         ));
     }
     Ok(enter(
@@ -344,7 +348,8 @@ fn finish(restore: &Restore, view: &View<'_>) -> Result<Step, Refusal> {
                 ));
             }
             Succeeded(format!(
-                "the restore is complete; the former data remains in the repository as timeline {}, until its backups expire",
+                "the restore is complete; the former data remains in the repository as timeline {}, \
+                 until its backups expire",
                 replaced.end.timeline
             ))
         }
@@ -424,7 +429,7 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
         }
         (Seal, Some(why), _) => Ok(abandon(restore, &why.to_string())),
         (Seal, ..) if progress.is_done => match evidence.primary() {
-            Err(Waiting(why)) if evidence.elapsed_s() >= PATIENCE_S => Ok(abandon(restore, &why)),
+            Err(Waiting(why)) if evidence.elapsed_s() >= TIMEOUT_S => Ok(abandon(restore, &why)),
             primary => primary.map(|_| enter(restore, Cutover(state.epoch))),
         },
         (Cutover(epoch), ..) if *epoch != state.epoch => Ok(abandon(
@@ -434,8 +439,8 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
         (Cutover(_), ..) => Err(Waiting("the primary has not stopped".to_owned())),
         (Exchange, ..) => match evidence.primary() {
             Err(Waiting(why)) if view.settings.synchronous_mode_strict => Err(Waiting(format!(
-                "{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it off with \
-                 `matriarch edit-config`"
+                "{why}; synchronous_mode_strict waits for a standby. Hint: if none can rejoin, turn it \
+                 off with `matriarch edit-config`"
             ))),
             primary => primary.map(|_| exchanged(restore, state)),
         },
@@ -468,7 +473,7 @@ fn is_lost(name: &MemberName, view: &View<'_>) -> bool {
         .reports
         .get(name)
         .map_or(view.lead_since, |received| received.at.max(view.lead_since));
-    view.now.since(last) >= PATIENCE_S * 1_000
+    view.now.since(last) >= TIMEOUT_S * 1_000
 }
 
 /// Recovery along the current timeline always has a target, because only then does PostgreSQL fail when WAL cannot be read.
@@ -567,7 +572,8 @@ fn exchanged(restore: &Restore, state: &State) -> Step {
         .or(state.first)
         .unwrap_or_default();
     let rolled_back = format!(
-        "the restore was rolled back; the commits since its cutover remain in the repository as timeline {replaced}"
+        "the restore was rolled back; the commits since its cutover remain in the repository as \
+         timeline {replaced}"
     );
     enter(
         restore,
@@ -677,7 +683,8 @@ pub(super) fn expire(restore: &Restore, why: &str, view: &View<'_>) -> Step {
             Step::End(Unverified(match restore.replaced {
                 Some(_) => format!("{text}\nThe removal of a copy was not confirmed, and is retried: {why}"),
                 None => format!(
-                    "the removal of the copy was not confirmed, and is retried while its member has a backup section: {why}"
+                    "the removal of the copy was not confirmed, and is retried while its member has a \
+                     backup section: {why}"
                 ),
             }))
         }
@@ -689,7 +696,8 @@ pub(super) fn cancel(restore: &Restore) -> Result<Step, Refusal> {
     Ok(match &restore.phase {
         Exchange | Serving => {
             return Err(refusal!(
-                "the restore cannot be canceled after its cutover. Hint: `matriarch restore finish` keeps the restored data; `matriarch restore rollback` returns to the former data"
+                "the restore cannot be canceled after its cutover. Hint: `matriarch restore finish` \
+                 keeps the restored data; `matriarch restore rollback` returns to the former data"
             ));
         }
         CleanUp(outcome) => enter(restore, CleanUp(outcome.clone())),

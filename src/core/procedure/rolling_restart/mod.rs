@@ -115,14 +115,15 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
     if let Some(limit) = lowered.filter(|_| standbys(state).next().is_some()) {
         return Err(refusal!(
-            "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch restart {primary}`"
+            "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch \
+             restart {primary}`"
         ));
     }
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
-            "no standby may take over from {primary}. Hint: restart the primary without --rolling, or, to update Matriarch, run \
-             `systemctl restart matriarch` on {primary}; both interrupt writes"
+            "no standby may take over from {primary}. Hint: restart the primary without --rolling, or, \
+             to update Matriarch, run `systemctl restart matriarch` on {primary}; both interrupt writes"
         ));
     }
     let restart = RollingRestart {
@@ -272,8 +273,8 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
     match standbys(view.state).partition::<Vec<_>, _>(works) {
         (working, broken) if working.len() < 2 && !broken.is_empty() => Err(refusal!(
             NotYet,
-            "no standby would be left during the rolling restart, because these members are unreachable or not streaming: {}. \
-             Hint: repair or remove them first",
+            "no standby would be left during the rolling restart, because these members are unreachable \
+             or not streaming: {}. Hint: repair or remove them first",
             list(broken)
         )),
         _ => Ok(()),
@@ -308,7 +309,8 @@ fn check_votes(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
             "{why}, which is not safe while {absent} is unreachable. Hint: start it first"
         )),
         None if peers.len() == 2 => Err(refusal!(
-            "{why}, which interrupts writes in a cluster of two voters. Hint: add a witness, or run `systemctl restart matriarch` on each node"
+            "{why}, which interrupts writes in a cluster of two voters. Hint: add a witness, or run \
+             `systemctl restart matriarch` on each node"
         )),
         None => Ok(()),
     }
@@ -337,8 +339,8 @@ fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Wai
     for name in members.filter(|name| !evidence.view.state.is_removed(name)) {
         if let Some(parameter) = pending_parameter(evidence, name)? {
             return Ok(Step::End(ProcedureOutcome::Failed(format!(
-                "restarted {}, but {parameter} still requires a restart of {name}. Hint: if you lowered max_connections or a similar \
-                 limit, restart the primary first, without --rolling",
+                "restarted {}, but {parameter} still requires a restart of {name}. Hint: if you lowered \
+                 max_connections or a similar limit, restart the primary first, without --rolling",
                 list(&restart.restarted)
             ))));
         }
@@ -361,7 +363,8 @@ fn pending_parameter<'a>(
 /// Ends the procedure before all members were restarted.
 pub(super) fn expire(restart: &RollingRestart, why: &str) -> Step {
     Step::End(ProcedureOutcome::Failed(format!(
-        "{why}; {}. Hint: check `matriarch list`; `matriarch restart --rolling CLUSTER MEMBER...` restarts the remaining members",
+        "{why}; {}. Hint: check `matriarch list`; `matriarch restart --rolling CLUSTER MEMBER...` \
+         restarts the remaining members",
         summary(restart)
     )))
 }

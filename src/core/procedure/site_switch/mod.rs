@@ -166,8 +166,8 @@ fn require_wal(view: &View<'_>, end: WalEnd) -> Result<(), Refusal> {
     });
     Err(refusal!(
         NotYet,
-        "the last primary wrote up to {} on timeline {}, but the standby leader {has}. Hint: try again when it has caught up, or \
-         cancel the site switch",
+        "the last primary wrote up to {} on timeline {}, but the standby leader {has}. Hint: try again \
+         when it has caught up, or cancel the site switch",
         end.lsn,
         end.timeline
     ))
@@ -186,8 +186,8 @@ fn require_silence(
         && view.now.since(leader.at) + upstream.age_ms < waited_ms
     {
         return Err(refusal!(
-            "the upstream cluster still has a primary at {}. Hint: use `matriarch site switch` there, or stop that cluster first; to make \
-             this cluster an independent copy, use --detach",
+            "the upstream cluster still has a primary at {}. Hint: use `matriarch site switch` there, \
+             or stop that cluster first; to make this cluster an independent copy, use --detach",
             upstream.endpoint
         ));
     }
@@ -213,7 +213,8 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
         SiteSwitch::Demote => return Err(Waiting("the primary has not stopped".to_owned())),
         SiteSwitch::VerifyStandby => return verify_standby(evidence),
         _ if evidence.view.settings.standby_cluster.is_some() => {
-            let text = "this cluster was demoted again, because another cluster was promoted after it. Hint: see `matriarch site list`";
+            let text = "this cluster was demoted again, because another cluster was promoted after it. Hint: \
+                 see `matriarch site list`";
             return Ok(Step::End(ProcedureOutcome::Failed(text.to_owned())));
         }
         SiteSwitch::Promote if !state.primacy.is_standby() && state.is_confirmed() => {
@@ -274,7 +275,8 @@ fn verify_standby(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
         None => succeed(
             evidence,
             &format!(
-                "{DONE}; no token was issued, because no standby cluster was found at its upstream (issue one with `matriarch site token --to ID`)"
+                "{DONE}; no token was issued, because no standby cluster was found at its upstream \
+                 (issue one with `matriarch site token --to ID`)"
             ),
         ),
     }
@@ -309,7 +311,8 @@ fn succeed(evidence: &Evidence<'_>, result: &str) -> Result<Step, Waiting> {
 
 pub(super) fn expire(why: &str) -> Step {
     let text = format!(
-        "{why}. The demotion or promotion was not undone, and continues in the background. Hint: `matriarch explain` shows what the cluster waits for"
+        "{why}. The demotion or promotion was not undone, and continues in the background. Hint: \
+         `matriarch explain` shows what the cluster waits for"
     );
     Step::End(ProcedureOutcome::Unverified(text))
 }

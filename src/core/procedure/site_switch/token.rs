@@ -27,13 +27,15 @@ pub fn issue(view: &View<'_>, to: ClusterId) -> Result<SiteToken, Refusal> {
         }
         _ if own.role != ClusterRole::Demoted => {
             return Err(refusal!(
-                "only a cluster that was demoted, and has not followed another primary since, can issue a token"
+                "only a cluster that was demoted, and has not followed another primary since, can issue \
+                 a token"
             ));
         }
         (_, Some(other)) => return Err(refusal!("cannot issue a token: {other} has been promoted")),
         _ if to == own.id => {
             return Err(refusal!(
-                "{to} is the ID of this cluster. Hint: `matriarch site list` at the other site shows the ID to use"
+                "{to} is the ID of this cluster. Hint: `matriarch site list` at the other site shows \
+                 the ID to use"
             ));
         }
         _ => {}
@@ -88,7 +90,8 @@ pub(super) fn check(state: &State, token: SiteToken) -> Result<(), Refusal> {
         || Some(token.end.timeline) < state.timeline()
     {
         return Err(refusal!(
-            "the token is no longer valid: it was used or declined, or a cluster has been promoted since. Hint: see `matriarch site list` at both sites"
+            "the token is no longer valid: it was used or declined, or a cluster has been promoted \
+             since. Hint: see `matriarch site list` at both sites"
         ));
     }
     Ok(())

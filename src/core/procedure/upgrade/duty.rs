@@ -270,8 +270,8 @@ fn on_primary(
         _ if !upgrade.is_cut_over() => Ok(TargetDuty::Build),
         Some(_) => Ok(TargetDuty::Refill),
         None => Err(permanent!(
-            "a rollback is impossible: the primary has no data of PostgreSQL {}. Hint: switch over to a member that has that \
-             data, or run `matriarch upgrade finish`",
+            "a rollback is impossible: the primary has no data of PostgreSQL {}. Hint: switch over to a \
+             member that has that data, or run `matriarch upgrade finish`",
             upgrade.target
         )),
     }
@@ -294,8 +294,8 @@ fn disposal(state: &State, local: &Local<'_>) -> Result<Disposal, Failure> {
     let data = data(state, local)?;
     if is_needed(state, local, data) {
         return Err(transient!(
-            "the upgrade's target instance (second PostgreSQL server) was not removed, because it has this node's only copy of \
-             the current data"
+            "the upgrade's target instance (second PostgreSQL server) was not removed, because it has \
+             this node's only copy of the current data"
         ));
     }
     let is_complete = local

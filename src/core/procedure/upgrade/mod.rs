@@ -1,4 +1,4 @@
-//! A major upgrade: its phases, and every transition between them. `docs/design.md`, section 9, says why they are safe.
+//! A major upgrade: its phases, and every transition between them. `docs/design.md`, section 9, explains why they are safe.
 //!
 //! ```text
 //!   start --> prepare <--> ready --(cutover, rollback)--> cutover --> exchange --> prepare, with the versions swapped
@@ -175,7 +175,8 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
         .filter_map(|member| member.info.postgres.as_ref());
     if !in_place && (port == 0 || servers.any(|server| server.port == port)) {
         return Err(refusal!(
-            "the target instances (the new version's PostgreSQL servers) cannot use port {port}. Hint: choose a free one with --port"
+            "the target instances (the new version's PostgreSQL servers) cannot use port {port}. Hint: \
+             choose a free one with --port"
         ));
     }
     let needed = if in_place {
@@ -185,7 +186,8 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
     };
     if needed > 0 && primary.raft_addr.is_empty() {
         return Err(refusal!(
-            "cannot upgrade in place: the primary has no raft.self_addr, from which the standbys would fetch the new catalogs"
+            "cannot upgrade in place: the primary has no raft.self_addr, from which the standbys would \
+             fetch the new catalogs"
         ));
     }
     let is_streaming = |name: &&MemberName| {
@@ -322,8 +324,9 @@ pub(super) fn cancel(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal
         CleanUp(_) => Ok(expire(upgrade, "canceled by an operator")),
         _ if phase(upgrade).can_undo => finish(upgrade, view),
         _ => Err(refusal!(
-            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: `matriarch upgrade finish` keeps the new \
-             version; `matriarch upgrade rollback` returns to the old one, except after an in-place upgrade",
+            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: `matriarch upgrade \
+             finish` keeps the new version; `matriarch upgrade rollback` returns to the old one, except \
+             after an in-place upgrade",
             upgrade.serving
         )),
     }
@@ -356,7 +359,8 @@ fn cutover(
     refuse_in_pause(state)?;
     if let Some(why) = why_not_ready(upgrade, state) {
         return Err(refusal!(
-            "{why}. Hint: `matriarch upgrade status` shows the progress; if a member is permanently lost, run `matriarch member remove`"
+            "{why}. Hint: `matriarch upgrade status` shows the progress; if a member is permanently \
+             lost, run `matriarch member remove`"
         ));
     }
     // A recorded target may be being rebuilt. An unreachable member does not prevent a rollback.
@@ -479,7 +483,8 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
     }
     let outcome = if upgrade.is_cut_over() {
         Succeeded(format!(
-            "the cluster runs PostgreSQL {serving}. Hint: make sure that a full backup has completed since the cutover"
+            "the cluster runs PostgreSQL {serving}. Hint: make sure that a full backup has completed \
+             since the cutover"
         ))
     } else {
         Canceled(format!("the cluster stays on PostgreSQL {serving}"))
@@ -500,8 +505,8 @@ fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     match standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found))) {
         Some(late) => Err(refusal!(
             NotYet,
-            "{late} still uses its data directory of PostgreSQL {}. Hint: wait until the member has replaced that directory, or \
-             check the member's log",
+            "{late} still uses its data directory of PostgreSQL {}. Hint: wait until the member has \
+             replaced that directory, or check the member's log",
             upgrade.target
         )),
         None => Ok(()),
@@ -565,7 +570,8 @@ pub fn standbys_needed(state: &State, settings: &Settings) -> u32 {
 pub fn check_cluster(settings: &Settings) -> Result<(), Refusal> {
     match settings.standby_cluster {
         Some(_) => Err(refusal!(
-            "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then rebuild this standby cluster (docs/upgrade.md)"
+            "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then rebuild \
+             this standby cluster (docs/upgrade.md)"
         )),
         None => Ok(()),
     }

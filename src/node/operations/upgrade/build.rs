@@ -31,8 +31,9 @@ impl Target {
         instance: &mut Auxiliary,
         stage: Stage,
     ) -> Result<TargetOutcome, Failure> {
-        let (first, replication) = (self.session.replication(), instance.ops.session.replication());
-        let slots = first.upgrade_slots().await?;
+        let source_replication = self.session.replication();
+        let replication = instance.ops.session.replication();
+        let slots = source_replication.upgrade_slots().await?;
         if slots == 0 {
             return Ok(TargetOutcome::Stranded);
         }
@@ -50,7 +51,9 @@ impl Target {
             Resume::Continue => {}
         }
         replication.drop_idle_slots().await?;
-        replication.pass_transaction_ids(&first, XIDS_PER_CHECK).await?;
+        replication
+            .pass_transaction_ids(&source_replication, XIDS_PER_CHECK)
+            .await?;
         let pause_ms = HEARTBEAT_MS * shared.len() as u64;
         if instance
             .heartbeat_at
@@ -58,21 +61,21 @@ impl Target {
         {
             instance.heartbeat_at = None;
             if let Some(why) = self.why_behind(instance, &shared).await? {
-                self.handle.say(why);
+                self.handle.set_step(why);
                 return Ok(TargetOutcome::Waits);
             }
             instance.heartbeat_at = Some(clock::now());
         }
         self.announce().await?;
         self.handle
-            .say(format!("PostgreSQL {} is replicating", self.upgrade.target));
-        Ok(first
+            .set_step(format!("PostgreSQL {} is replicating", self.upgrade.target));
+        Ok(source_replication
             .upgrade_lag()
             .await?
             .map_or(TargetOutcome::Waits, |lag| TargetOutcome::Follows(Some(lag))))
     }
 
-    /// Writes a row in every database; says why it has not arrived in all of them.
+    /// Writes a row in every database; returns why it has not arrived in all of them.
     ///
     /// # Errors
     /// Among others, a permanent one with PostgreSQL's message if a change cannot be applied.
@@ -81,7 +84,8 @@ impl Target {
         instance: &mut Auxiliary,
         databases: &[Database],
     ) -> Result<Option<String>, Failure> {
-        let (since_ms, target) = (clock::wall_ms(), instance.ops.session.replication());
+        let since_ms = clock::wall_ms();
+        let target = instance.ops.session.replication();
         let late = self
             .session
             .replication()
@@ -128,14 +132,13 @@ impl Target {
         let Some(error) = instance.worker_error(since_ms) else {
             return Ok(text);
         };
-        let (text, contents) = (
-            format!("{text}: {}", error.message),
-            instance.ops.session.contents(),
-        );
+        let text = format!("{text}: {}", error.message);
+        let contents = instance.ops.session.contents();
         // A row may name a new role, and roles are not replicated.
-        match error.is_permanent && !contents.create_roles_of(&self.session.contents()).await? {
-            true => Err(Failure::Permanent(text)),
-            false => Ok(text),
+        if error.is_permanent && !contents.create_roles_of(&self.session.contents()).await? {
+            Err(Failure::Permanent(text))
+        } else {
+            Ok(text)
         }
     }
 
@@ -149,26 +152,24 @@ impl Target {
 
     /// Replaces the target instance by an upgraded copy of the primary.
     pub(super) async fn build(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
-        self.handle.say("step 1 of 6: preparing the databases");
+        self.handle.set_step("step 1 of 6: preparing the databases");
         self.discard(slot).await?;
         let databases = &self.session.contents().databases().await?;
-        let first = self.session.replication();
-        first.drop_upgrade_slots().await?;
+        let source_replication = self.session.replication();
+        source_replication.drop_upgrade_slots().await?;
         self.check().await?;
         let freeze = self.session.freeze();
         freeze
             .begin(databases, &|what| self.handle.detail(what.to_owned()))
             .await?;
         self.create_empty().await?;
-        let from = self.cut_off(databases).await?;
+        let from = self.copy_up_to_slots(databases).await?;
         self.upgrade_copy("step 5 of 6: pg_upgrade").await?;
-        self.handle.say("step 6 of 6: collecting statistics");
+        self.handle.set_step("step 6 of 6: collecting statistics");
         let instance = self.attach(slot).await?;
         self.start(instance, None).await?;
-        let (contents, replication) = (
-            instance.ops.session.contents(),
-            instance.ops.session.replication(),
-        );
+        let contents = instance.ops.session.contents();
+        let replication = instance.ops.session.replication();
         instance
             .ops
             .session
@@ -184,19 +185,20 @@ impl Target {
         self.record_copy(Stage::Follows, None).map(drop)
     }
 
-    /// Copies the primary's data, and replays its log up to where the new slots begin. Returns that position.
-    async fn cut_off(&self, databases: &[Database]) -> Result<Lsn, Failure> {
-        let (place, first) = (self.place_of_copy()?, self.session.replication());
+    /// Copies the primary's data, and replays its WAL up to where the new slots begin. Returns that position.
+    async fn copy_up_to_slots(&self, databases: &[Database]) -> Result<Lsn, Failure> {
+        let place = self.place_of_copy()?;
+        let source_replication = self.session.replication();
         let copy = place.postgres()?;
         let progress = self.handle.show("step 2 of 6: copying the primary's data");
-        let source = (&self.section.connect, &*tablespaces(&self.section.data_dir));
+        let spaces = tablespaces(&self.section.data_dir);
         UpgradeData::of(&copy)
-            .clone_from(&place.dirs, source, progress)
+            .clone_from(&place.dirs, &self.section.connect, &spaces, progress)
             .await?;
         self.handle
-            .say("step 3 of 6: waiting for running transactions to end");
-        let from = first.create_upgrade_slots(databases).await?;
-        first.finish_segment().await?;
+            .set_step("step 3 of 6: waiting for running transactions to end");
+        let from = source_replication.create_upgrade_slots(databases).await?;
+        source_replication.finish_segment().await?;
         let progress = self.handle.show("step 4 of 6: replaying WAL");
         let wal = self.section.data_dir.join("pg_wal").display().to_string();
         let restore = format!(
@@ -220,19 +222,20 @@ impl Target {
     pub(super) async fn create_empty(&self) -> Result<(), Failure> {
         let place = self.place()?;
         self.initdb(&place, place.dirs.options(&[])?).await?;
-        check::try_rules(self).await
+        check::validate_hba(self).await
     }
 
     /// Creates an empty database cluster like the primary's.
     pub(super) async fn initdb(&self, place: &Place, mut options: Vec<String>) -> Result<(), Failure> {
-        let (postgres, control) = (place.postgres()?, control(&self.main.postgres).await?);
+        let postgres = place.postgres()?;
+        let control = control(&self.main.postgres).await?;
         options.extend(self.session.contents().locale_options().await?);
         options.push(format!("--wal-segsize={}", control.segment >> 20));
-        match control.checksums {
-            true => options.push("--data-checksums".to_owned()),
+        if control.checksums {
+            options.push("--data-checksums".to_owned());
+        } else if postgres.version().major >= 18 {
             // Version 18 has them by default.
-            false if postgres.version().major >= 18 => options.push("--no-data-checksums".to_owned()),
-            false => {}
+            options.push("--no-data-checksums".to_owned());
         }
         postgres.new_data().initdb(&options).await?;
         Ok(())
@@ -240,9 +243,11 @@ impl Target {
 
     /// Makes the target instance's data of the copy, which is gone afterwards. `step` is shown meanwhile.
     pub(super) async fn upgrade_copy(&self, step: &str) -> Result<(), Failure> {
-        self.handle.say(step);
-        let (from, to) = (self.place_of_copy()?, self.place()?);
-        let (old, new) = (from.postgres()?, to.postgres()?);
+        self.handle.set_step(step);
+        let from = self.place_of_copy()?;
+        let to = self.place()?;
+        let old = from.postgres()?;
+        let new = to.postgres()?;
         for (place, postgres) in [(&from, &old), (&to, &new)] {
             let mut conf = self.conf_of(place, postgres).await?;
             conf.hba = Some(vec!["local all all trust".to_owned()]);
@@ -264,14 +269,14 @@ impl Target {
         let data = new.clone();
         blocking(move || to.dirs.take_parts(&data)).await?;
         from.remove_data().await?;
-        let timeline = first_timeline(&self.main.target.orders()?.state().latest());
+        let timeline = first_timeline(&self.main.target.requests()?.state().latest());
         UpgradeData::of(&new).begin_timeline(timeline).await?;
         self.try_start(true).await
     }
 
-    /// The configuration with which the programs of an upgrade start a server.
+    /// The configuration with which the binaries of an upgrade start a server.
     pub(super) async fn conf_of(&self, place: &Place, postgres: &Postgres) -> Result<ServerConf, Failure> {
-        self.lend_settings(postgres).await?;
+        self.copy_settings(postgres).await?;
         Ok(ServerConf {
             parameters: Auxiliary::parameters(place, &self.settings, postgres.version().major).parameters,
             names: Some(String::new()),

@@ -1,4 +1,4 @@
-//! What stands in the way of an upgrade on one node, and whether two versions hold the same rows.
+//! The obstacles to an upgrade on one node, and whether two versions hold the same rows.
 
 use super::TargetHandle;
 use super::record::folder;
@@ -28,17 +28,15 @@ const BYTES_PER_MS: u64 = 32 << 10;
 /// What an upgrade in place takes whatever the databases hold, ms.
 const IN_PLACE_MS: u64 = 4_000;
 
-/// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
+/// Returns the obstacles, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
 pub(super) async fn check(
     ops: &PostgresOps,
     settings: &Arc<Settings>,
     to: u32,
     in_place: bool,
 ) -> Result<RequestResult, Failure> {
-    let (mut found, state) = (
-        obstacles(ops, to, in_place).await?,
-        ops.target.orders()?.state().latest(),
-    );
+    let mut found = obstacles(ops, to, in_place).await?;
+    let state = ops.target.requests()?.state().latest();
     let is_member = |name: &&String| {
         state
             .members
@@ -46,7 +44,8 @@ pub(super) async fn check(
             .any(|member| name.split(" (").next() == Some(member.as_str()))
     };
     found.notes.extend(found.followers.iter().filter(|name| !is_member(name)).map(|name| format!(
-    "\"{name}\" streams WAL from this server and is not a member; it receives none after the cutover. Hint: set it up again for the new version"
+    "\"{name}\" streams WAL from this server and is not a member; it receives none after the cutover. \
+     Hint: set it up again for the new version"
 )));
     if ops.postgres.version().major < 19
         && to >= 19
@@ -55,7 +54,8 @@ pub(super) async fn check(
             .parameters
             .contains_key("max_locks_per_transaction")
     {
-        let note = "from PostgreSQL 19 on, max_locks_per_transaction must be twice as high for as many locks. Hint: double it before the upgrade";
+        let note = "from PostgreSQL 19 on, max_locks_per_transaction must be twice as high for as many locks. \
+             Hint: double it before the upgrade";
         found.notes.push(note.to_owned());
     }
     if found.blocks.is_empty() && state.primacy.holder() == Some(&ops.settings.config.name) {
@@ -95,10 +95,11 @@ pub(super) async fn check(
 impl Target {
     /// Upgrades a scratch instance that has the primary's schema and no rows, by the same steps as the real data.
     async fn rehearse(&self, in_place: bool) -> Result<(), Failure> {
-        let (old, new) = (self.place_of_copy()?, self.place()?);
+        let old = self.place_of_copy()?;
+        let new = self.place()?;
         let options = || vec!["--no-sync".to_owned()];
         tokio::try_join!(self.initdb(&old, options()), self.initdb(&new, options()))?;
-        try_rules(self).await?;
+        validate_hba(self).await?;
         let postgres = old.postgres()?;
         postgres
             .conf()
@@ -106,9 +107,10 @@ impl Target {
             .await?;
         let copy = UpgradeData::of(&postgres);
         copy.copy_schema(&self.main.postgres).await?;
-        let before = match in_place {
-            true => None,
-            false => Some(Box::pin(copy.schemas()).await?),
+        let before = if in_place {
+            None
+        } else {
+            Some(Box::pin(copy.schemas()).await?)
         };
         self.upgrade_copy("rehearsing pg_upgrade with an empty copy of the schema")
             .await?;
@@ -125,15 +127,17 @@ impl Target {
     }
 }
 
-/// What stands in the way on this node.
+/// The obstacles on this node.
 pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Obstacles, Failure> {
-    let (config, section, main) = (&ops.settings.config, &ops.settings.section, &ops.postgres);
+    let config = &ops.settings.config;
+    let section = &ops.settings.section;
+    let main = &ops.postgres;
     check_versions(main.version().major, to).map_err(Failure::permanent)?;
     let mut found = Session::new(main).contents().obstacles(to, in_place).await?;
     found.blocks.extend(is_occupied(config, section));
     if let Some(why) = untested_version(to) {
         let mut setup = main.setup().clone();
-        setup.bin_dir = Some(UpgradeData::of(main).programs_of(to)?);
+        setup.bin_dir = Some(UpgradeData::of(main).bin_dir_of(to)?);
         setup.data_dir = setup.data_dir.join(".rehearsal-new");
         found.blocks.extend(
             Postgres::new(setup)?
@@ -164,13 +168,13 @@ pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Res
         } else {
             size("")
         };
-        found.blocks.extend(lacks_room(
+        found.blocks.extend(lacks_space(
             dir,
             copied + (IN_PLACE_MS + found.upgrade_ms) * BYTES_PER_MS,
             in_place,
         ));
         for (_, place) in tablespaces(dir).iter().filter(|_| !in_place) {
-            found.blocks.extend(lacks_room(
+            found.blocks.extend(lacks_space(
                 Path::new(place),
                 disk::size_of(Path::new(place)).unwrap_or(0),
                 in_place,
@@ -183,9 +187,10 @@ pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Res
 
 /// Has the other version read the operator's pg_hba.conf. A target instance runs with rules of its own, and would first meet these when
 /// it is too late.
-pub(super) async fn try_rules(target: &Target) -> Result<(), Failure> {
-    let (instance, to) = (target.place()?.postgres()?, target.upgrade.target);
-    target.lend_settings(&instance).await?;
+pub(super) async fn validate_hba(target: &Target) -> Result<(), Failure> {
+    let instance = target.place()?.postgres()?;
+    let to = target.upgrade.target;
+    target.copy_settings(&instance).await?;
     let mut setup = instance.setup().clone();
     setup.custom_conf = Some(setup.data_dir.join(OperatorFiles::DIGEST));
     setup.config_dir.clone_from(&target.section.config_dir);
@@ -213,7 +218,7 @@ pub(super) async fn try_rules(target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Names a directory of somebody else's where the upgrade would make its own.
+/// Names an unrelated directory where the upgrade would make its own.
 pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<String> {
     let is_ours = |place: &Path| folder(config).exists() || place.join(OperatorFiles::DIGEST).exists();
     let dirs = DataDirs::new(&section.data_dir, &config.scope, config.name.as_str());
@@ -225,7 +230,7 @@ pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<S
     ))
 }
 
-fn lacks_room(dir: &Path, needed: u64, in_place: bool) -> Option<String> {
+fn lacks_space(dir: &Path, needed: u64, in_place: bool) -> Option<String> {
     let free = disk::free_in(dir).filter(|free| *free < needed)?;
     let advice = if in_place {
         ""
@@ -261,7 +266,8 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "postgresql.authentication.{lacks}.password is not set. Hint: target instances require password authentication; set it in the node file"
+        "postgresql.authentication.{lacks}.password is not set. Hint: target instances require password \
+         authentication; set it in the node file"
     ))
 }
 
@@ -278,7 +284,8 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<RequestResult, Failure>
     })?;
     if ops.session.replication().upgrade_lag().await?.is_none() {
         return Err(transient!(
-            "the rows cannot be compared, because the target instance is not replicating. Hint: see `matriarch upgrade status`"
+            "the rows cannot be compared, because the target instance is not replicating. Hint: see \
+             `matriarch upgrade status`"
         ));
     }
     let (tables, differ) = ops.session.contents().compare(&instance).await?;

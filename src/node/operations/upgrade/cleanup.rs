@@ -12,15 +12,16 @@ use matriarch_postgres::{Purpose, Session, UpgradeData};
 
 /// The place of whatever data is in the directory for this purpose; no server is started there.
 pub(super) fn existing(ops: &PostgresOps, purpose: Purpose) -> Place {
-    let (config, section) = (&ops.settings.config, &ops.settings.section);
-    let programs = UpgradeData::of(&ops.postgres).programs_dir();
+    let config = &ops.settings.config;
+    let section = &ops.settings.section;
+    let bin_dir = UpgradeData::of(&ops.postgres).bin_dir();
     Place::beside(
         config,
         section,
         purpose,
         record::folder(config),
         section.listen.port,
-        programs,
+        bin_dir,
     )
 }
 
@@ -51,7 +52,8 @@ pub(super) async fn detach(ops: &PostgresOps, slot: &mut Option<Auxiliary>) -> R
 
 /// Removes a target instance from whose directories pg_rewind is about to remove files. It is built again.
 pub(in crate::node) async fn before_rewind(ops: &PostgresOps) -> Result<(), Failure> {
-    let (config, target) = (&ops.settings.config, existing(ops, Purpose::Target));
+    let config = &ops.settings.config;
+    let target = existing(ops, Purpose::Target);
     if !record::folder(config).exists() || target.dirs.is_apart()? {
         return Ok(());
     }
@@ -71,9 +73,10 @@ pub(super) async fn clean_up(
         Some(disposal) => dispose(ops, slot, disposal).await,
         None => Ok(()),
     };
-    ops.target.say("");
+    ops.target.set_step("");
     let session = Session::new(&ops.postgres);
-    let (replication, freeze) = (session.replication(), session.freeze());
+    let replication = session.replication();
+    let freeze = session.freeze();
     if let Some(superseded) = unfreeze
         && freeze.is_begun().await?
     {
@@ -101,9 +104,10 @@ pub(super) async fn dispose(
     slot: &mut Option<Auxiliary>,
     disposal: Disposal,
 ) -> Result<(), Failure> {
-    ops.target.say("cleaning up");
+    ops.target.set_step("cleaning up");
     detach(ops, slot).await?;
-    let (main, target) = (UpgradeData::of(&ops.postgres), existing(ops, Purpose::Target));
+    let main = UpgradeData::of(&ops.postgres);
+    let target = existing(ops, Purpose::Target);
     match disposal {
         Disposal::Keep(why) => return Err(why),
         Disposal::Retire => {

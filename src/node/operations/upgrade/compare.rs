@@ -16,13 +16,17 @@ pub(super) struct Compared {
 impl Compared {
     /// Fails if an object has changed in one of the versions since then.
     pub(super) async fn require_unchanged(&self, old: &Session, new: &Session) -> Result<(), Failure> {
-        let (old, new) = (old.contents(), new.contents());
-        let (first, second) = tokio::try_join!(
+        let old = old.contents();
+        let new = new.contents();
+        let (old_change, new_change) = tokio::try_join!(
             old.change_since(&self.schemas.0),
             new.change_since(&self.schemas.1)
         )?;
-        first.or(second).map_or(Ok(()), |change| {
-            Err(transient!("{change} after the versions were compared. Hint: suspend the job that does this, and repeat the command"))
+        old_change.or(new_change).map_or(Ok(()), |change| {
+            Err(transient!(
+                "{change} after the versions were compared. Hint: suspend the job that does this, and \
+                 repeat the command"
+            ))
         })
     }
 }
@@ -30,13 +34,15 @@ impl Compared {
 impl Target {
     /// Gives the target instance the primary's owners, and fails if the schemas differ even so. Returns the primary's.
     pub(super) async fn compare(&self, instance: &Auxiliary) -> Result<Schemas, Failure> {
-        let (old, new) = (self.session.contents(), instance.ops.session.contents());
+        let old = self.session.contents();
+        let new = instance.ops.session.contents();
         let wanted = old.schemas().await?;
         new.create_roles_of(&old).await?;
         let present = new.adopt_owners(&wanted).await?;
         old.require_equal(
             &wanted,
-            (&new, &present),
+            &new,
+            &present,
             (self.upgrade.serving, self.upgrade.target),
         )
         .await?;
@@ -49,8 +55,10 @@ impl Target {
         instance: &Auxiliary,
         databases: &[Database],
     ) -> Result<Compared, Failure> {
-        let (old, new) = (self.session.contents(), instance.ops.session.contents());
-        let (wanted, unpublished) = (self.compare(instance).await?, old.unpublished(databases).await?);
+        let old = self.session.contents();
+        let new = instance.ops.session.contents();
+        let wanted = self.compare(instance).await?;
+        let unpublished = old.unpublished(databases).await?;
         self.session
             .replication()
             .await_copy(super::cutover::CATCH_UP)
@@ -62,7 +70,8 @@ impl Target {
         let present = new.schemas().await?;
         old.require_equal(
             &wanted,
-            (&new, &present),
+            &new,
+            &present,
             (self.upgrade.serving, self.upgrade.target),
         )
         .await?;

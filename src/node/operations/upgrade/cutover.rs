@@ -1,7 +1,7 @@
 //! The cutover of an upgrade: the primary stops, one entry of the Raft log makes its target instance the cluster's data, and every
 //! node exchanges its two data directories (`docs/design.md`, section 9).
 //!
-//! Interrupted before the entry, the primary starts again as it was. An exchange happens completely or not at all, and is decided anew
+//! Interrupted before the entry, the primary starts again as it was. An exchange happens completely or not at all, and is decided again
 //! from what is on disk.
 
 use super::target::Target;
@@ -28,7 +28,7 @@ const STANDBYS_WRITE: Duration = Duration::from_millis(1_500);
 /// After a round of catching up that took less, ms, another one gains nothing.
 const SHORT_ROUND_MS: u64 = 200;
 /// Limit of those rounds.
-const MOST_ROUNDS: usize = 8;
+const MAX_ROUNDS: usize = 8;
 /// How often the versions are compared if something changes meanwhile, such as a materialized view.
 const COMPARISONS: u32 = 3;
 /// Time for the archiver to catch up, while clients write.
@@ -38,12 +38,13 @@ const STOP: Duration = Duration::from_secs(10);
 /// The same in place, where nothing comes of a stop that is not clean.
 const STOP_IN_PLACE: Duration = Duration::from_secs(60);
 
-/// Brings the target instance so far that the change of places is short, while clients write.
+/// Brings the target instance so far that the cutover is short, while clients write.
 pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) -> Result<(), Failure> {
     let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
     ops.target.0.compared.send_replace(None);
     let mut server = ops.target.lock().await?;
-    let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.target);
+    let files = OperatorFiles(ops.postgres.clone());
+    let to = change.upgrade.target;
     if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
         return Err(Failure::Permanent(why));
     }
@@ -54,8 +55,8 @@ pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) 
     if change.upgrade.is_in_place() {
         return target.prepare_in_place(&mut server).await;
     }
-    let instance = agreed(&target, &mut server).await?;
-    check::try_rules(&target).await?;
+    let instance = agreed_instance(&target, &mut server).await?;
+    check::validate_hba(&target).await?;
     let known = instance.ops.session.contents().databases().await?;
     require_carriable(&ops.session, &known).await?;
     instance.close_sessions();
@@ -78,7 +79,8 @@ pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) 
         // From here on it is a rehearsal, in the sessions that do it again while clients wait.
         let (old, new) = instance.sessions(&ops.postgres);
         carry_globals(&old, &new, &known, change).await?;
-        let (from, to) = (old.replication(), new.replication());
+        let from = old.replication();
+        let to = new.replication();
         to.set_sequences(
             &from.sequences(&databases).await?,
             &to.sequences(&databases).await?,
@@ -106,8 +108,9 @@ async fn needs_archive(ops: &PostgresOps, change: &VersionChange) -> Result<bool
 }
 
 /// Waits until the segments that are queued now are archived: the old version archives nothing after the cutover, and its WAL is removed with it.
-async fn require_archived(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
-    let (began, mut newest) = (clock::now(), None);
+async fn require_archived(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
+    let began = clock::now();
+    let mut newest = None;
     loop {
         let data = UpgradeData::of(&ops.postgres);
         let queued = blocking(move || data.unarchived()).await?;
@@ -115,29 +118,31 @@ async fn require_archived(ops: &PostgresOps, patience: Duration) -> Result<(), F
         let Some(name) = queued.first().filter(|name| Some(*name) <= newest.as_ref()) else {
             return Ok(());
         };
-        if Duration::from_millis(clock::now().since(began)) >= patience {
+        if Duration::from_millis(clock::now().since(began)) >= timeout {
             return Err(transient!(
-                "WAL segment {name} has not been archived, and would be lost with the old version. Hint: see `matriarch status`, and repeat the command when the archiver has caught up"
+                "WAL segment {name} has not been archived, and would be lost with the old version. \
+                 Hint: see `matriarch status`, and repeat the command when the archiver has caught up"
             ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Sends and writes out what clients have written so far. `first` and `old` are two sessions with the primary.
+/// Sends and writes out what clients have written so far. `main` and `old` are two sessions with the primary.
 async fn catch_up(
-    first: &Session,
+    main: &Session,
     old: &Session,
     new: &Session,
     change: &VersionChange,
 ) -> Result<(), PostgresError> {
-    let (from, to) = (old.replication(), new.replication());
+    let from = old.replication();
+    let to = new.replication();
     to.pass_transaction_ids(&from, u32::MAX).await?;
     let standbys = to.await_standbys(change.standbys, &change.upgrade.standbys, CATCH_UP);
     tokio::try_join!(
         from.await_copy(CATCH_UP),
         standbys,
-        first.checkpoint(),
+        main.checkpoint(),
         new.checkpoint()
     )
     .map(drop)
@@ -146,15 +151,15 @@ async fn catch_up(
 /// Catches up until that gains nothing. Each round has to do what clients have written during the one before, and they wait for what
 /// they write during the last, so nothing else may come between that and the pause.
 async fn converge(
-    first: &Session,
+    main: &Session,
     old: &Session,
     new: &Session,
     change: &VersionChange,
 ) -> Result<(), PostgresError> {
     let mut shortest_ms = u64::MAX;
-    for _ in 0..MOST_ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         let begun = clock::now();
-        catch_up(first, old, new, change).await?;
+        catch_up(main, old, new, change).await?;
         let took_ms = clock::now().since(begun);
         // A round that was much slower than an earlier one is a bad moment to stop.
         if took_ms < SHORT_ROUND_MS || took_ms.abs_diff(shortest_ms) < shortest_ms / 8 {
@@ -166,10 +171,14 @@ async fn converge(
 }
 
 /// The target instance, if it is the one that the cluster knows.
-async fn agreed<'a>(target: &Target, slot: &'a mut Option<Auxiliary>) -> Result<&'a mut Auxiliary, Failure> {
-    match target.is_agreed(target.record()?.copy) {
-        true => target.attach(slot).await,
-        false => Err(transient!("the target instance is being rebuilt")),
+async fn agreed_instance<'a>(
+    target: &Target,
+    slot: &'a mut Option<Auxiliary>,
+) -> Result<&'a mut Auxiliary, Failure> {
+    if target.is_agreed(target.record()?.copy) {
+        target.attach(slot).await
+    } else {
+        Err(transient!("the target instance is being rebuilt"))
     }
 }
 
@@ -191,8 +200,9 @@ async fn require_carriable(old: &Session, known: &[Database]) -> Result<(), Fail
     let databases = old.contents().databases().await?;
     if let Some((_, name)) = databases.iter().find(|database| is_new(database)) {
         return Err(permanent!(
-            "database {name} was created after the upgrade began and would be lost. Hint: dump and drop it, and restore it after \
-             the upgrade; or keep it and the version that clients use with `matriarch upgrade finish`"
+            "database {name} was created after the upgrade began and would be lost. Hint: dump and drop \
+             it, and restore it after the upgrade; or keep it and the version that clients use with \
+             `matriarch upgrade finish`"
         ));
     }
     if old.replication().upgrade_slots().await? < databases.len() {
@@ -225,7 +235,7 @@ pub(in crate::node) async fn stop(
         }
         return target.upgrade_in_place(tables, decoded).await;
     }
-    let instance = agreed(&target, &mut server).await?;
+    let instance = agreed_instance(&target, &mut server).await?;
     let end = Box::pin(hand_over(ops, wanted, instance, change, proxies)).await?;
     if archives {
         require_archived(ops, Duration::ZERO).await?;
@@ -233,14 +243,14 @@ pub(in crate::node) async fn stop(
     let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
     if let Some(commit) = late.first() {
         return Err(transient!(
-            "cutover failed: a transaction committed after the final synchronization ({commit}); no data was lost. \
-                 Hint: repeat the command"
+            "cutover failed: a transaction committed after the final synchronization ({commit}); no \
+             data was lost. Hint: repeat the command"
         ));
     }
     Ok(())
 }
 
-/// Closes the primary and stops both servers. Returns the position up to which the target, which is ready to take over, has everything.
+/// Closes the primary and stops both servers. Returns the position up to which the target, which is ready to take over, has all commits.
 async fn hand_over(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
@@ -269,17 +279,17 @@ async fn hand_over(
         ops.configure_verified(&closed).await?;
         old.replication().end_clients().await.map_err(Failure::from)
     };
-    let look = async {
+    let read_sequences = async {
         let databases = new.contents().databases().await?;
         new.replication()
             .sequences(&databases)
             .await
             .map(|present| (databases, present))
     };
-    let (closed, looked) = tokio::join!(close, look);
-    let (databases, present) = closed.and(looked.map_err(Failure::from))?;
+    let (closed, read) = tokio::join!(close, read_sequences);
+    let (databases, present) = closed.and(read.map_err(Failure::from))?;
     let closed_ms = elapsed_ms();
-    // Rows first: whatever is committed after them is found in the log, and nothing before them is missed here.
+    // Rows first: whatever is committed after them is found in the WAL, and nothing before them is missed here.
     let end = old.replication().await_copy(CONFIRM).await?;
     let confirmed_ms = elapsed_ms();
     let copy = async {
@@ -317,7 +327,7 @@ async fn hand_over(
             replication.create_upgrade_slots(&databases).await
         };
         tokio::try_join!(slots, replication.set_sequences(&sequences, &present))?;
-        // Whoever takes over next must have what clients were promised.
+        // Any node that takes over next must have all acknowledged commits.
         replication
             .await_standbys(change.standbys, &change.upgrade.standbys, CONFIRM)
             .await?;
@@ -327,8 +337,8 @@ async fn hand_over(
     let (stopped, prepared) = tokio::join!(demote::stop(ops, STOP), prepare);
     stopped.and(prepared)?;
     tracing::info!(
-        "cutover: sessions ended after {closed_ms} ms, last rows arrived after {confirmed_ms} ms, catalogs checked after {compared_ms} ms, \
-         servers stopped after {} ms",
+        "cutover: sessions ended after {closed_ms} ms, last rows arrived after {confirmed_ms} ms, \
+         catalogs checked after {compared_ms} ms, servers stopped after {} ms",
         elapsed_ms()
     );
     Ok(end)
@@ -341,20 +351,18 @@ pub(in crate::node) async fn exchange(ops: &PostgresOps, generation: Revision) -
         Some(instance) => instance.ops.postgres.clone(),
         None => cleanup::existing(ops, Purpose::Target).postgres()?,
     };
-    let (config, main, other) = (
-        ops.settings.config.clone(),
-        UpgradeData::of(&ops.postgres),
-        next.clone(),
-    );
+    let config = ops.settings.config.clone();
+    let main = UpgradeData::of(&ops.postgres);
+    let other = next.clone();
     let is_linked = matches!(record::read(&config), Ok(Some(record)) if record.stage == Stage::Linked);
     let files = OperatorFiles(ops.postgres.clone());
     let (stopped, left, carried) = tokio::join!(
-        stop_first(ops),
+        stop_main(ops),
         cleanup::detach(ops, slot),
         blocking(move || files.hand_over(&next, is_linked))
     );
     stopped.and(left).and(carried)?;
-    ops.target.say("");
+    ops.target.set_step("");
     blocking(move || {
         main.exchange_data(&other, &record::journal(&config))?;
         // The exchange has happened, and must not be repeated.
@@ -366,7 +374,7 @@ pub(in crate::node) async fn exchange(ops: &PostgresOps, generation: Revision) -
     .await
 }
 
-async fn stop_first(ops: &PostgresOps) -> Result<(), Failure> {
+async fn stop_main(ops: &PostgresOps) -> Result<(), Failure> {
     if ops.guard.watch().latest().postmaster.is_none() {
         return Ok(());
     }

@@ -15,7 +15,8 @@ impl Target {
         source: &TargetPrimary,
         at: Endpoint,
     ) -> Result<TargetOutcome, Failure> {
-        let (version, session) = (self.upgrade.target, &instance.ops.session);
+        let version = self.upgrade.target;
+        let session = &instance.ops.session;
         let upstream = Upstream {
             host: at.host,
             port: at.port,
@@ -26,7 +27,8 @@ impl Target {
         let probe = session.probe().await?;
         session.replication().drop_idle_slots().await?;
         if !probe.is_streaming() {
-            self.handle.say(format!("PostgreSQL {version} is not streaming"));
+            self.handle
+                .set_step(format!("PostgreSQL {version} is not streaming"));
             return Ok(TargetOutcome::Waits);
         }
         if self.record()?.stage == Stage::Exchanged {
@@ -34,10 +36,11 @@ impl Target {
             return Ok(TargetOutcome::Done);
         }
         if !self.upgrade.standbys.contains_key(&self.config.name) {
-            check::try_rules(self).await?;
+            check::validate_hba(self).await?;
         }
         self.announce().await?;
-        self.handle.say(format!("PostgreSQL {version} is replicating"));
+        self.handle
+            .set_step(format!("PostgreSQL {version} is replicating"));
         Ok(TargetOutcome::Follows(None))
     }
 
@@ -46,7 +49,8 @@ impl Target {
         &self,
         slot: &mut Option<Auxiliary>,
         source: &TargetPrimary,
-        (at, spaces): (&Endpoint, &[Tablespace]),
+        at: &Endpoint,
+        spaces: &[Tablespace],
     ) -> Result<(), Failure> {
         self.discard(slot).await?;
         if !self.upgrade.is_cut_over() {
@@ -56,7 +60,7 @@ impl Target {
         let postgres = place.postgres()?;
         let progress = self.handle.show("copying the target instance of the primary");
         UpgradeData::of(&postgres)
-            .clone_from(&place.dirs, (at, &place.dirs.on_member(spaces)), progress)
+            .clone_from(&place.dirs, at, &place.dirs.on_member(spaces), progress)
             .await?;
         if control(&postgres).await?.system_id != source.system_id {
             return Err(transient!(

@@ -1,5 +1,5 @@
-//! An upgrade in place: the second data directories share their tables with the member's owns (`postgres::upgrade::links`), and are made
-//! while the primary is stopped. No server runs in them before they have changed places with the member's owns.
+//! An upgrade in place: the target data directories share their tables with the main ones (`postgres::upgrade::links`), and are made
+//! while the primary is stopped. No server runs in them before the cutover.
 //!
 //! They are right only as long as nothing is written to the old version. So they belong to one attempt, which ends with its epoch.
 
@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the stopped primary waits for standbys that say nothing, and a standby for its replay, ms.
+/// How long the stopped primary waits for unresponsive standbys, and a standby for its replay, ms.
 const STANDBYS_MS: u64 = 10_000;
 /// How long a standby may take to write out and link its tables, seconds.
 const LINKS_S: u64 = 120;
@@ -42,7 +42,7 @@ impl Target {
     /// Does what can be done while the primary serves.
     pub(super) async fn prepare_in_place(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
         self.handle
-            .say("step 1 of 4: preparing (writes are still accepted)");
+            .set_step("step 1 of 4: preparing (writes are still accepted)");
         self.check().await?;
         self.discard(slot).await?;
         self.create_empty().await
@@ -55,8 +55,8 @@ impl Target {
         tables: HashSet<PathBuf>,
         decoded: Option<Lsn>,
     ) -> Result<(), Failure> {
-        let mut state = self.handle.orders()?.state();
-        let goes_on = |state: &State| {
+        let mut state = self.handle.requests()?.state();
+        let is_current = |state: &State| {
             state
                 .cutover()
                 .is_some_and(|now| now.generation == self.upgrade.generation)
@@ -65,24 +65,23 @@ impl Target {
             self.convert(tables, decoded).await?;
             self.await_standbys().await
         };
-        let done = tokio::select! {
-            done = work => done,
-            _ = state.when(|state| !goes_on(state)) => Err(transient!("the upgrade was abandoned")),
+        let result = tokio::select! {
+            result = work => result,
+            _ = state.when(|state| !is_current(state)) => Err(transient!("the upgrade was abandoned")),
         };
         self.handle.0.offer.send_replace(None);
-        done
+        result
     }
 
     async fn convert(&self, tables: HashSet<PathBuf>, decoded: Option<Lsn>) -> Result<(), Failure> {
         let place = self.place_of_copy()?;
-        let (twin, main) = (UpgradeData::of(&place.postgres()?), self.main.postgres.clone());
-        blocking(move || twin.link_from(&place.dirs, &main, &tables, decoded)).await?;
+        let linked = UpgradeData::of(&place.postgres()?);
+        let main = self.main.postgres.clone();
+        blocking(move || linked.link_from(&place.dirs, &main, &tables, decoded)).await?;
         self.upgrade_copy("step 2 of 4: pg_upgrade").await?;
 
-        let (new, main) = (
-            UpgradeData::of(&self.place()?.postgres()?),
-            self.main.postgres.clone(),
-        );
+        let new = UpgradeData::of(&self.place()?.postgres()?);
+        let main = self.main.postgres.clone();
         let offer = Offer {
             difference: Arc::new(blocking(move || new.difference_to(&main)).await?),
             copy: self.record_copy(Stage::Linked, None)?,
@@ -95,9 +94,9 @@ impl Target {
     /// Waits until every standby has its data, or none works on that. The leader decides whether they are enough.
     async fn await_standbys(&self) -> Result<(), Failure> {
         let handle = &self.handle;
-        handle.say("step 3 of 4: sending the new catalogs to the standbys");
+        handle.set_step("step 3 of 4: sending the new catalogs to the standbys");
         loop {
-            let state = handle.orders()?.state().latest();
+            let state = handle.requests()?.state().latest();
             let are_ready = state
                 .upgrade()
                 .is_some_and(|upgrade| why_not_ready(upgrade, &state).is_none());
@@ -120,21 +119,21 @@ impl Target {
         slot: &mut Option<Auxiliary>,
         source: &TargetPrimary,
     ) -> Result<(), Failure> {
-        self.handle.say("fetching the new catalogs");
+        self.handle.set_step("fetching the new catalogs");
         self.discard(slot).await?;
         let place = self.place()?;
         let ((), assembly) = tokio::try_join!(self.check(), self.fetch(source, place))?;
         tokio::select! {
             linked = self.link_tables(assembly) => linked?,
-            () = self.hold_on(source) => return Err(transient!("creating hard links to the table files timed out after {LINKS_S} s")),
+            () = self.send_keepalives(source) => return Err(transient!("creating hard links to the table files timed out after {LINKS_S} s")),
         }
         self.record_copy(Stage::Linked, Some(source.copy))?;
-        self.handle.say("hard links to the table files are created");
+        self.handle.set_step("hard links to the table files are created");
         self.announce().await
     }
 
     /// Tells the primary that this node is still at work, for as long as that may take.
-    async fn hold_on(&self, source: &TargetPrimary) {
+    async fn send_keepalives(&self, source: &TargetPrimary) {
         for _ in 0..LINKS_S {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let _ = self.piece(source, u64::MAX).await;
@@ -142,19 +141,23 @@ impl Target {
     }
 
     async fn piece(&self, source: &TargetPrimary, offset: u64) -> Result<Vec<u8>, Failure> {
-        let order = NodeRequest::ReadDifference {
+        let request = NodeRequest::ReadDifference {
             copy: source.copy,
             offset,
         };
-        let done = self.handle.orders()?.pass_on(source.member.as_str(), order).await;
-        if done.status != ResultCode::Done || done.text.is_empty() {
+        let result = self
+            .handle
+            .requests()?
+            .pass_on(source.member.as_str(), request)
+            .await;
+        if result.status != ResultCode::Done || result.text.is_empty() {
             return Err(transient!(
                 "could not fetch the new catalogs from {}: {}",
                 source.member,
-                done.text
+                result.text
             ));
         }
-        BASE64_STANDARD.decode(done.text).map_err(Failure::transient)
+        BASE64_STANDARD.decode(result.text).map_err(Failure::transient)
     }
 
     async fn link_tables(&self, assembly: Assembly) -> Result<(), Failure> {
@@ -173,7 +176,8 @@ impl Target {
 
     async fn fetch(&self, source: &TargetPrimary, place: Place) -> Result<Assembly, Failure> {
         let into = place.postgres()?;
-        let (mut assembly, mut offset) = (blocking(move || Assembly::new(&place.dirs, &into)).await?, 0);
+        let mut assembly = blocking(move || Assembly::new(&place.dirs, &into)).await?;
+        let mut offset = 0;
         while assembly.checkpoint().is_none() {
             let piece = self.piece(source, offset).await?;
             offset += piece.len() as u64;
@@ -185,7 +189,7 @@ impl Target {
     /// On the primary of the new version: does what pg_upgrade leaves to do.
     pub(super) async fn analyze(&self) -> Result<(), Failure> {
         self.handle
-            .say("step 4 of 4: collecting statistics (writes are accepted)");
+            .set_step("step 4 of 4: collecting statistics (writes are accepted)");
         let contents = self.session.contents();
         let databases = contents.databases().await?;
 

@@ -10,7 +10,7 @@
 //! | [`compare`] | what is not a row is carried over, and both versions are compared |
 //! | [`check`] | what prevents an upgrade, and its rehearsal |
 //! | [`cleanup`] | inspects the target instance, and removes it at the end |
-//! | [`record`] | the file that says how complete it is |
+//! | [`record`] | the file that records how complete it is |
 
 mod build;
 mod check;
@@ -65,7 +65,7 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
         TargetDuty::Retire => cleanup::dispose(ops, slot, Disposal::Retire).await?,
         TargetDuty::Build => target.build(slot).await?,
         TargetDuty::Refill => target.refill(target.attach(slot).await?).await?,
-        TargetDuty::Clone(source, at) => target.clone_from(slot, &source, (&at, &work.spaces)).await?,
+        TargetDuty::Clone(source, at) => target.clone_from(slot, &source, &at, &work.spaces).await?,
         TargetDuty::Stop => target.stop(slot).await?,
         TargetDuty::Checkpoint => target.checkpoint(slot.as_mut()).await,
         TargetDuty::Link(source) => target.link(slot, &source).await?,
@@ -77,7 +77,7 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
     Ok(TargetOutcome::Done)
 }
 
-/// Completes an exchange of data directories that was interrupted. Nothing may look at the data before. Blocking.
+/// Completes an exchange of data directories that was interrupted. Nothing may read the data before. Blocking.
 pub(crate) fn resume_exchange(config: &Config) -> Result<(), PostgresError> {
     Exchange::resume(&record::journal(config))
 }
@@ -97,12 +97,12 @@ pub(in crate::node) async fn stop(ops: Option<&PostgresOps>) {
 pub(in crate::node) async fn answer(
     settings: &Arc<Settings>,
     ops: Option<PostgresOps>,
-    order: NodeRequest,
+    request: NodeRequest,
 ) -> RequestResult {
     if let Err(refusal) = matriarch_core::procedure::upgrade::check_cluster(settings) {
         return refusal.into();
     }
-    let done = match (order, ops) {
+    let result = match (request, ops) {
         (NodeRequest::CheckUpgrade { to, in_place }, Some(ops)) => {
             check::check(&ops, settings, to, in_place).await
         }
@@ -113,7 +113,7 @@ pub(in crate::node) async fn answer(
         }
         _ => Err(Failure::permanent("a witness holds no data")),
     };
-    done.unwrap_or_else(|why| RequestResult::text(ResultCode::NotPossible, why.to_string()))
+    result.unwrap_or_else(|why| RequestResult::text(ResultCode::NotPossible, why.to_string()))
 }
 
 /// What the operations on the target instance share.
@@ -126,7 +126,7 @@ struct Shared {
     instance: Mutex<Option<Auxiliary>>,
     /// The current step, and how far it is.
     activity: watch::Sender<(String, Option<String>)>,
-    orders: OnceLock<ClusterRequests>,
+    requests: OnceLock<ClusterRequests>,
     /// What both versions held when a cutover compared them.
     compared: watch::Sender<Option<Arc<compare::Compared>>>,
     /// Held during a rehearsal.
@@ -137,8 +137,8 @@ struct Shared {
 
 impl TargetHandle {
     /// Enables requests to the Raft leader and to other members.
-    pub fn open(&self, orders: ClusterRequests) {
-        let _ = self.0.orders.set(orders);
+    pub fn open(&self, requests: ClusterRequests) {
+        let _ = self.0.requests.set(requests);
     }
 
     /// The current step, and how far it is.
@@ -152,29 +152,29 @@ impl TargetHandle {
     }
 
     /// Has the Raft leader record a step.
-    async fn agree(&self, step: UpgradeRequest) -> Result<(), Failure> {
+    async fn record_step(&self, step: UpgradeRequest) -> Result<(), Failure> {
         self.ask(ClusterRequest::Upgrade(step)).await
     }
 
     /// Has the Raft leader record a step of any procedure.
     pub(super) async fn ask(&self, step: ClusterRequest) -> Result<(), Failure> {
-        let done = self.orders()?.ask(step).await;
-        match done.status {
+        let result = self.requests()?.ask(step).await;
+        match result.status {
             ResultCode::Accepted => Ok(()),
-            _ => Err(Failure::Transient(done.text)),
+            _ => Err(Failure::Transient(result.text)),
         }
     }
 
     /// Where this node sends its requests.
-    pub(in crate::node) fn orders(&self) -> Result<&ClusterRequests, Failure> {
+    pub(in crate::node) fn requests(&self) -> Result<&ClusterRequests, Failure> {
         self.0
-            .orders
+            .requests
             .get()
             .ok_or_else(|| transient!("this node is still starting"))
     }
 
     /// Reports and logs the current step.
-    fn say(&self, step: impl Into<String>) {
+    fn set_step(&self, step: impl Into<String>) {
         let step = step.into();
         if self.0.activity.send_replace((step.clone(), None)).0 != step && !step.is_empty() {
             tracing::info!("target instance: {step}");
@@ -189,8 +189,9 @@ impl TargetHandle {
     /// Reports a step, and its progress until the sender is dropped.
     fn show(&self, step: &'static str) -> watch::Sender<Option<String>> {
         let (progress, mut shown) = watch::channel(None::<String>);
-        self.say(step);
-        let (handle, begun) = (self.clone(), clock::now());
+        self.set_step(step);
+        let handle = self.clone();
+        let begun = clock::now();
         tokio::spawn(async move {
             while shown.changed().await.is_ok() {
                 let part = shown.latest().unwrap_or_default();

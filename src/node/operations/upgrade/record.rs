@@ -28,8 +28,8 @@ pub(super) fn read(config: &Config) -> Result<Option<TargetRecord>, Failure> {
         Ok(record) => Ok(Some(record)),
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(None),
         Err(why) => Err(permanent!(
-            "could not read {}: {why}. The data of the target instance is left as it is. Hint: repair the file. Removing the file \
-             causes the target instance's data to be deleted",
+            "could not read {}: {why}. The data of the target instance is left as it is. Hint: repair \
+             the file. Removing the file causes the target instance's data to be deleted",
             path.display()
         )),
     }
@@ -43,7 +43,8 @@ pub(super) fn write(
     leads: bool,
     of: Option<Incarnation>,
 ) -> Result<Incarnation, Failure> {
-    let (dir, copy) = (folder(config), Incarnation(random_run()));
+    let dir = folder(config);
+    let copy = Incarnation(random_run());
     make_folder(&dir)?;
     let written = write_durably(
         &dir,

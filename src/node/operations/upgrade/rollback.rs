@@ -11,7 +11,7 @@ use matriarch_core::cluster::Failure;
 use matriarch_core::procedure::upgrade::duty::{Stage, TargetOutcome};
 use matriarch_postgres::{Begin, Database, UpgradeData};
 
-/// A worker that fails for good has done so again within this time, ms.
+/// A worker that fails permanently has done so again within this time, ms.
 const ERROR_AGE_MS: u64 = 3_000;
 
 impl Target {
@@ -28,19 +28,20 @@ impl Target {
 
     /// Empties the target instance, and has it copy every row from the primary.
     pub(super) async fn refill(&self, instance: &Auxiliary) -> Result<(), Failure> {
-        self.handle.say(format!(
+        self.handle.set_step(format!(
             "preparing the rollback: emptying PostgreSQL {}",
             self.upgrade.target
         ));
         self.record_copy(Stage::Emptied, None)?;
-        let (first, session) = (self.session.replication(), &instance.ops.session);
+        let source = self.session.replication();
+        let session = &instance.ops.session;
         instance.stop().await?;
-        first.drop_upgrade_slots().await?;
-        first
+        source.drop_upgrade_slots().await?;
+        source
             .drop_copy_slots(control(&instance.ops.postgres).await?.system_id)
             .await?;
         // On a timeline of its own, no other node's target instance mistakes it for the one that it has followed.
-        self.lend_settings(&instance.ops.postgres).await?;
+        self.copy_settings(&instance.ops.postgres).await?;
         instance.start(&self.settings, true, None).await?;
         let current = session.probe().await?.timeline.unwrap_or_default();
         instance
@@ -55,7 +56,7 @@ impl Target {
         session.replication().drop_idle_slots().await?;
         let databases = self.shared_databases(instance).await?;
         session.contents().empty_all(&databases).await?;
-        first.create_upgrade_slots(&databases).await?;
+        source.create_upgrade_slots(&databases).await?;
         self.subscribe(instance, &databases, Begin::WithCopy).await?;
         self.record_copy(Stage::Refilling, None).map(drop)
     }
@@ -72,7 +73,7 @@ impl Target {
         let step = self
             .with_worker_error(step, instance, clock::wall_ms().saturating_sub(ERROR_AGE_MS))
             .await?;
-        self.handle.say(&step);
+        self.handle.set_step(&step);
         self.handle.detail(format!("{copied} of {all} tables"));
         // The worker of a small table can finish between two measurements.
         if std::mem::replace(&mut instance.copied_tables, copied) != copied {
@@ -94,10 +95,8 @@ impl Target {
         databases: &[Database],
         from: Begin,
     ) -> Result<(), Failure> {
-        let (replication, conninfo) = (
-            instance.ops.session.replication(),
-            UpgradeData::of(&self.main.postgres).local_conninfo(),
-        );
+        let replication = instance.ops.session.replication();
+        let conninfo = UpgradeData::of(&self.main.postgres).local_conninfo();
         // That of the last direction would appear in dumps.
         self.session.replication().unsubscribe_all().await?;
         replication.drop_upgrade_slots().await?;

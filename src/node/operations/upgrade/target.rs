@@ -63,8 +63,9 @@ impl Target {
             && why.kind() == ErrorKind::AddrInUse
         {
             return Err(permanent!(
-                "port {port} is in use on {}. Hint: free the port. If the upgrade has failed, start it again. To use another --port, first end a running \
-                 upgrade with `matriarch upgrade finish`",
+                "port {port} is in use on {}. Hint: free the port. If the upgrade has failed, start it \
+                 again. To use another --port, first end a running upgrade with `matriarch upgrade \
+                 finish`",
                 self.config.name
             ));
         }
@@ -97,7 +98,7 @@ impl Target {
     }
 
     fn beside(&self, purpose: Purpose, major: u32) -> Result<Place, Failure> {
-        let programs = UpgradeData::of(&self.main.postgres).programs_of(major)?;
+        let bin_dir = UpgradeData::of(&self.main.postgres).bin_dir_of(major)?;
         // In place, only pg_upgrade starts servers. They listen nowhere, but need a number.
         let port = self.upgrade.port.unwrap_or(self.section.listen.port);
         Ok(Place::beside(
@@ -106,7 +107,7 @@ impl Target {
             purpose,
             record::folder(&self.config),
             port,
-            programs,
+            bin_dir,
         ))
     }
 
@@ -132,12 +133,10 @@ impl Target {
 
     /// Tells the cluster that the recorded copy is complete, unless it knows.
     pub(super) async fn announce(&self) -> Result<(), Failure> {
-        let (
-            TargetRecord {
-                generation, copy, of, ..
-            },
-            member,
-        ) = (self.record()?, self.config.name.clone());
+        let TargetRecord {
+            generation, copy, of, ..
+        } = self.record()?;
+        let member = self.config.name.clone();
         if self.is_agreed(copy) || self.upgrade.standbys.get(&member) == Some(&copy) {
             return Ok(());
         }
@@ -158,12 +157,13 @@ impl Target {
                 )
             }
         };
-        self.handle.agree(step).await
+        self.handle.record_step(step).await
     }
 
     /// Gives another data directory the operator's settings.
-    pub(super) async fn lend_settings(&self, other: &Postgres) -> Result<(), Failure> {
-        let (files, other) = (OperatorFiles(self.main.postgres.clone()), other.clone());
+    pub(super) async fn copy_settings(&self, other: &Postgres) -> Result<(), Failure> {
+        let files = OperatorFiles(self.main.postgres.clone());
+        let other = other.clone();
         blocking(move || files.lend(&other)).await
     }
 
@@ -176,14 +176,15 @@ impl Target {
         if instance.runs() {
             return Ok(());
         }
-        self.lend_settings(&instance.ops.postgres).await?;
+        self.copy_settings(&instance.ops.postgres).await?;
         instance.start(&self.settings, upstream.is_some(), upstream).await
     }
 
     /// Starts the stopped target instance once with the settings that it will serve with. `is_new`: pg_upgrade has just made it.
     pub(super) async fn try_start(&self, is_new: bool) -> Result<(), Failure> {
-        let (postgres, version) = (self.place()?.postgres()?, self.upgrade.target);
-        self.lend_settings(&postgres).await?;
+        let postgres = self.place()?.postgres()?;
+        let version = self.upgrade.target;
+        self.copy_settings(&postgres).await?;
         let conf = ServerConf {
             parameters: effective(&self.section, &self.config.scope, &self.settings, version).parameters,
             ..ServerConf::default()
@@ -200,7 +201,8 @@ impl Target {
 
     /// Stops the target instance, and keeps its data.
     pub(super) async fn stop(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
-        self.handle.say("waiting for the target instance of the primary");
+        self.handle
+            .set_step("waiting for the target instance of the primary");
         if self.record().is_ok() {
             self.attach(slot).await?.stop().await?;
         }

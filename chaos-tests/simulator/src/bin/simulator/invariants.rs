@@ -42,8 +42,8 @@ fn three_hundred_simulations_violate_no_invariant() {
         given_up += u64::from(simulation.given_up);
     }
     println!(
-        "{commits} commits, {gates} gates, {handed_over} of {switchovers} switchovers, {pauses} runs with a pause, \
-         {given_up} with a primary given up at any cost"
+        "{commits} commits, {gates} gates, {handed_over} of {switchovers} switchovers, {pauses} runs \
+         with a pause, {given_up} with a primary given up at any cost"
     );
     // Faults that hit nothing and clients that write nothing would satisfy every guarantee too.
     assert!(commits > 300 * SEEDS, "{commits} commits in {SEEDS} runs");

@@ -11,7 +11,7 @@ use clap::Parser;
 use matriarch_simulator::{self as simulator, Mutation, Scenario, Simulation};
 use std::time::Instant;
 
-/// Runs the real judgement over simulated worlds.
+/// Runs the real decision logic against simulated clusters.
 #[derive(Parser)]
 struct Arguments {
     /// Run the fixed set of simulations and mutations that is part of `make test-full`.
@@ -134,8 +134,9 @@ fn runs(simulate: impl Fn(u64) -> Simulation, first: u64, runs: u64) -> bool {
     let took = begun.elapsed().as_secs_f64();
     let hours = simulated as f64 / 3.6e9;
     println!(
-        "{runs} runs in {took:.1} s: {:.0} runs/s, {hours:.1} simulated hours, {:.2} per second; {events} events, \
-         {acknowledged} commits, {gates} gates opened, {upgrades} changes of version, {broken} broken",
+        "{runs} runs in {took:.1} s: {:.0} runs/s, {hours:.1} simulated hours, {:.2} per second; \
+         {events} events, {acknowledged} commits, {gates} gates opened, {upgrades} changes of version, \
+         {broken} broken",
         runs as f64 / took,
         hours / took
     );
