@@ -40,7 +40,7 @@
 //! | `proxy` | client connections, in a process of its own | a connection (`client`), who is sent where (`proxy_control::routing`), the move of a session to the next primary (`moving`), what a client relies on (`session::state`), what a server connection has (`session::backend`) |
 //! | [`api`] | the REST API | a document (the table in `route`, then `documents`), an order such as `POST /switchover` (`requests`), a health probe such as `/replica` (`health`), a metric (`metrics` for Patroni's, `metrics_matriarch`, `metrics_proxy`), its certificates (`tls`), its unix socket (`local`) |
 //! | [`cli`] | the command line | a command: the file of its name in `commands` |
-//! | `core/config` | node file and dynamic configuration | a setting: its row in `keys`, with type and default, its field in `model`, its reader (`raft`, `postgresql`, `proxy`, `node_file`); a cluster-wide one: its entry in `settings_table` and its field in `cluster::settings`; `configs/reference.yaml` is written by a test |
+//! | `core/config` | node file and dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table`; `configs/reference.yaml` is written by a test |
 //! | [`daemon`] | start, reload and stop of `matriarch run` | the order in which the parts begin and end, `systemd` |
 //! | [`log`], [`notify`], [`vip`] | the daemon's log; HAProxy and PgBouncer are told; the virtual address | |
 //! | `helper`, `rest_client`, `certificates`, `tls`, `sys`, `clock` | processes that outlive the daemon; requests to a node's API; expiry and renewal of certificates; TLS of outgoing connections, and private keys; system calls; the only clock | |

@@ -23,3 +23,4 @@ pub mod leader;
 pub mod node;
 pub mod postgres;
 pub mod procedure;
+mod section;

@@ -29,6 +29,7 @@ pub mod request;
 pub mod schedule;
 pub mod self_test;
 pub mod settings;
+pub(crate) mod settings_table;
 pub mod site_token;
 pub mod state;
 pub mod survivor;

@@ -1,6 +1,8 @@
 //! The dynamic configuration, parsed and checked: `GET /config` with defaults filled in and units converted.
 
 use super::member::Endpoint;
+use super::settings_table::settings_table;
+use crate::section::section_struct;
 use std::collections::BTreeMap;
 
 /// Whether commits wait for standbys (`synchronous_mode`).
@@ -27,68 +29,8 @@ pub enum CrossSite {
     RemoteOnly,
 }
 
-/// Cluster-wide settings (Patroni's `bootstrap.dcs` and our own). The defaults come from the table of keys in `config`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Settings {
-    /// Lease length, milliseconds (`ttl`, in seconds, fractions allowed).
-    pub ttl_ms: u64,
-    /// The longest lease while members run late, milliseconds (`maximum_ttl`).
-    pub maximum_ttl_ms: u64,
-    /// Patroni's loop period, seconds; used only for messages, `--wait` and liveness.
-    pub loop_wait_s: u64,
-    /// Patroni's retry limit, seconds; used only for messages.
-    pub retry_timeout_s: u64,
-    /// Interval between reports of a node, milliseconds.
-    pub report_interval_ms: u64,
-    /// A standby further behind than this many bytes is not promoted.
-    pub maximum_lag_on_failover: u64,
-    /// How long a primary may take to return before another is promoted, seconds.
-    pub primary_start_timeout_s: u64,
-    /// Longest clean stop in synchronous mode, seconds; zero is unlimited.
-    pub primary_stop_timeout_s: u64,
-    /// How long a primary may fail a self-test before it is replaced, milliseconds; zero is unlimited.
-    pub primary_hang_timeout_ms: u64,
-    /// The least time between two such replacements, milliseconds.
-    pub primary_hang_cooldown_ms: u64,
-    /// `synchronous_mode`.
-    pub synchronous_mode: SyncMode,
-    /// Without any standby commits wait for ever, instead of being acknowledged by the primary alone.
-    pub synchronous_mode_strict: bool,
-    /// `synchronous_cross_site`.
-    pub synchronous_cross_site: CrossSite,
-    /// The site whose members win ties in an election; `None`: that of the last primary.
-    pub preferred_site: Option<String>,
-    /// How long a standby at that site must have streamed before the primary returns there, milliseconds; zero is never.
-    pub failback_after_ms: u64,
-    /// Number of standbys that must have a commit.
-    pub synchronous_node_count: u32,
-    /// A standby further behind than this many bytes is not a synchronous one; `None` is unlimited.
-    pub maximum_lag_on_syncnode: Option<u64>,
-    /// How long commits may wait for a synchronous standby that is gone, milliseconds.
-    pub synchronous_standby_timeout_ms: u64,
-    /// In a synchronous mode, how long a primary may be silent before it is fenced, milliseconds; zero waits for the
-    /// end of its lease.
-    pub fence_after_ms: u64,
-    /// A new primary accepts clients only after the last primary's lease has expired, so that no client reads stale
-    /// data there.
-    pub stale_reads_wait: bool,
-    /// How long the slot of an absent member is kept after `ttl`, milliseconds.
-    pub member_slots_ttl_ms: u64,
-    /// Replication slots that every primary has (`slots`).
-    pub slots: BTreeMap<String, PermanentSlot>,
-    /// Slots that are never dropped (`ignore_slots`).
-    pub ignored_slots: Vec<SlotPattern>,
-    /// While no voter answers, the members may keep the primary.
-    pub failsafe_mode: bool,
-    /// The repository and stanza to which this cluster must not write, because it was created from them.
-    pub backup_suspended: Option<String>,
-    /// `pause`: maintenance mode.
-    pub paused: bool,
-    /// The cluster that this one follows as a whole.
-    pub standby_cluster: Option<StandbyCluster>,
-    /// The cluster-wide part of the `postgresql` section.
-    pub postgresql: PostgresSettings,
-}
+// `Settings` and `PostgresSettings`.
+settings_table!(section_struct);
 
 /// `standby_cluster`: where the standby leader gets its WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,31 +101,6 @@ impl SlotPattern {
             && agrees(&self.database, logical.map(|(database, _)| database))
             && agrees(&self.plugin, logical.map(|(_, plugin)| plugin))
     }
-}
-
-/// The cluster-wide part of the `postgresql` section.
-#[derive(Clone, Debug, PartialEq)]
-pub struct PostgresSettings {
-    /// Uses pg_rewind where possible.
-    pub use_pg_rewind: bool,
-    /// Keeps a physical replication slot for each member.
-    pub use_slots: bool,
-    /// `remove_data_directory_on_rewind_failure`; `None` moves the directory aside and clones.
-    pub remove_on_rewind_failure: Option<bool>,
-    /// `remove_data_directory_on_diverged_timelines`; `None` moves the directory aside and clones.
-    pub remove_on_diverged_timelines: Option<bool>,
-    /// Server parameters, as PostgreSQL reads them.
-    pub parameters: BTreeMap<String, String>,
-    /// Recovery parameters of standbys (`restore_command` and similar).
-    pub recovery_conf: BTreeMap<String, String>,
-    /// Lines of a generated pg_hba.conf; `None` leaves the file unchanged.
-    pub pg_hba: Option<Vec<String>>,
-    /// Lines of a generated pg_ident.conf; `None` leaves the file unchanged.
-    pub pg_ident: Option<Vec<String>>,
-    /// Longest start or stop, seconds.
-    pub pg_ctl_timeout_s: u64,
-    /// Defaults for nodes whose own file does not set them.
-    pub shared: Shared,
 }
 
 /// Commands and options that a node's own file may override.

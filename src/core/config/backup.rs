@@ -1,6 +1,6 @@
 //! Reads the section `backup:`, and derives pgBackRest's configuration file and PostgreSQL's archive settings from it.
 
-use super::model::PostgresConfig;
+use super::postgresql::PostgresConfig;
 use super::reader::Reader;
 use super::secret::Secret;
 use crate::cluster::{RecoveryTarget, Settings};

@@ -1,7 +1,7 @@
 //! The settings with which PostgreSQL is started: defaults, cluster-wide and local settings merged, controlled ones fixed.
 
 use super::gucs::{self, CONTROLLED, Controlled};
-use super::model::PostgresConfig;
+use super::postgresql::PostgresConfig;
 use crate::cluster::{Settings, SyncMode};
 use std::collections::BTreeMap;
 

@@ -1,37 +1,72 @@
-//! Reads the section `log:`.
+//! The section `log:`.
 
 use super::keys::{self, Kind};
 use super::log_format::{LogField, LogFormat};
-use super::model::Log;
 use super::reader::Reader;
 use super::value::{Node, Value};
+use crate::section::section;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-pub(crate) fn read(reader: &mut Reader) -> Log {
-    let (format, keys) = format(reader);
-    Log {
-        level: reader.choice("log.level").unwrap_or_default().to_owned(),
-        loggers: loggers(reader),
-        json: reader.choice("log.type") == Some("json"),
-        format,
-        keys,
-        dateformat: dateformat(reader),
-        static_fields: static_fields(reader),
-        queue: reader.number("log.max_queue_size").unwrap_or_default(),
-        dir: reader.path("log.dir"),
-        file_num: reader.number("log.file_num").unwrap_or_default(),
-        file_size: reader.bytes("log.file_size"),
-        mode: mode(reader),
-    }
+section! {
+    /// `log:`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Log in "log";
+    fn read_fields(reader, key, plain_format: LogFormat, json_keys: Option<Vec<(String, LogField)>>);
+
+    ["level", Choice(&["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "NOTSET", "WARN", "FATAL"]), Default("INFO"), "Minimum severity of logged messages."]
+    level: String = reader.choice(key).unwrap_or_default().to_owned();
+
+    ["loggers", Table, Optional("{matriarch.api: WARNING}"), "Log levels for individual Matriarch modules."]
+    loggers: BTreeMap<String, String> = loggers(reader, key);
+
+    ["type", Choice(&["plain", "json"]), Default("plain"), "Log output format: plain text or JSON."]
+    json: bool = reader.choice(key) == Some("json");
+
+    ["format", Line, Optional("'%(asctime)s %(levelname)s: %(message)s'"), "Format of a log line, in the syntax of Python's logging module. Default: the value shown here. For JSON, a list of fields such as [asctime, {levelname: level}, message]."]
+    /// Format of a plain line.
+    format: LogFormat = plain_format;
+
+    /// Keys and fields of a JSON line; `None`: the fields of `format` under their own names.
+    keys: Option<Vec<(String, LogField)>> = json_keys;
+
+    ["dateformat", Text, Optional("'%Y-%m-%d %H:%M:%S'"), "Timestamp format, in strftime syntax. Default: as in 2026-11-21 11:06:05,123."]
+    dateformat: Option<String> = dateformat(reader, key);
+
+    ["static_fields", Table, Optional("{app: cluster1}"), "Fields added to every JSON log line."]
+    static_fields: Vec<(String, serde_json::Value)> = static_fields(reader);
+
+    ["max_queue_size", Number(1, 1_000_000), Default("1000"), "Maximum number of log lines waiting to be written. Further lines are counted and dropped."]
+    queue: usize = reader.number(key).unwrap_or_default();
+
+    ["dir", Path, Optional("/var/log/matriarch"), "Directory of the log file, patroni.log. If not set, messages go to standard error."]
+    dir: Option<PathBuf> = reader.path(key);
+
+    ["file_num", Number(0, 10_000), Default("4"), "Number of rotated log files to keep."]
+    file_num: u64 = reader.number(key).unwrap_or_default();
+
+    ["file_size", Bytes, Default("25000000"), "Size at which the log file is rotated. Bytes."]
+    file_size: u64 = reader.bytes(key);
+
+    ["mode", Text, Optional("0640"), "Permissions of the log files, in octal. Default: determined by the umask."]
+    mode: Option<u32> = mode(reader, key);
+
+    { other("log.traceback_level", Any, Ignored("Matriarch does not log tracebacks")) };
+    { other("log.deduplicate_heartbeat_logs", Any, Ignored("Matriarch does not log heartbeat messages")) };
 }
 
-fn mode(reader: &mut Reader) -> Option<u32> {
-    let text = reader.text("log.mode")?;
+pub(crate) fn read(reader: &mut Reader) -> Log {
+    let (plain_format, json_keys) = format(reader);
+    Log::read_fields(reader, plain_format, json_keys)
+}
+
+fn mode(reader: &mut Reader, key: &str) -> Option<u32> {
+    let text = reader.text(key)?;
     let digits = text.trim().trim_start_matches("0o");
     let mode = u32::from_str_radix(digits, 8).ok().filter(|mode| *mode <= 0o777);
     if mode.is_none() {
         let message = format!("\"{text}\" is not a valid file mode. Hint: use octal notation, such as 0640");
-        reader.problem("log.mode", message);
+        reader.problem(key, message);
     }
     mode
 }
@@ -97,16 +132,13 @@ fn warn_unknown(reader: &mut Reader, unknown: &[String]) {
     }
 }
 
-fn dateformat(reader: &mut Reader) -> Option<String> {
-    let text = reader.text("log.dateformat")?;
+fn dateformat(reader: &mut Reader, key: &str) -> Option<String> {
+    let text = reader.text(key)?;
     let example = jiff::Timestamp::default().to_zoned(jiff::tz::TimeZone::UTC);
     match jiff::fmt::strtime::format(&text, &example) {
         Ok(_) => Some(text),
         Err(error) => {
-            reader.problem(
-                "log.dateformat",
-                format!("\"{text}\" is not a valid strftime format: {error}"),
-            );
+            reader.problem(key, format!("\"{text}\" is not a valid strftime format: {error}"));
             None
         }
     }
@@ -120,10 +152,10 @@ fn static_fields(reader: &mut Reader) -> Vec<(String, serde_json::Value)> {
         .collect()
 }
 
-fn loggers(reader: &mut Reader) -> BTreeMap<String, String> {
-    let mut found = reader.parameters("log.loggers");
+fn loggers(reader: &mut Reader, key: &str) -> BTreeMap<String, String> {
+    let mut found = reader.parameters(key);
     found.retain(|name, level| {
-        let path = format!("log.loggers.{name}");
+        let path = format!("{key}.{name}");
         let is_level = matches!(keys::kind("log.level"), Kind::Choice(levels) if levels.contains(&level.to_ascii_uppercase().as_str()));
         let is_ours =
             name == "matriarch" || name.starts_with("matriarch.") || name.starts_with("matriarch_raft");

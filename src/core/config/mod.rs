@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! - `keys.rs` is the only table of keys: checks, defaults, old names, variables and `configs/reference.yaml` follow it.
-//!   It includes the rows of `settings_table.rs`, where the cluster-wide settings are declared with their readers.
+//!   It includes the rows that sections declare with their fields, and those of `cluster/settings_table.rs`.
 //! - All problems are reported at once, each with its place, its key and a correction. A problem stops the node before anything
 //!   is changed; a warning names what has no effect. Nothing is ignored silently.
 //! - A setting that asks for more safety than is implemented is refused, never partly applied.
@@ -62,9 +62,9 @@ mod reference;
 mod relations;
 mod releases;
 mod reread;
+mod restapi;
 mod secret;
 mod settings;
-mod settings_table;
 mod sources;
 mod standby_cluster;
 mod template;
@@ -72,6 +72,7 @@ mod template;
 mod tests;
 mod units;
 mod value;
+mod watchdog;
 mod yaml;
 mod yaml_errors;
 
@@ -84,25 +85,29 @@ pub use commands::{changed_commands, without_commands};
 pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective, overridden_settings};
 pub use gucs::is_unknown_to;
 pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
+pub use log::Log;
 pub use log_format::{LogField, LogFormat, LogPiece};
 pub use migration::{Migration, MigrationOptions, migration};
 pub use model::{
-    Authentication, Bootstrap, Config, Credentials, Ctl, Listen, Log, Login, MoveSessions, PemContent,
-    PemFile, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip, VipRole,
-    Watchdog, WatchdogMode,
+    Authentication, Bootstrap, Config, Credentials, Listen, Login, PemContent, PemFile, Restore, Vip, VipRole,
 };
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};
+pub use postgresql::PostgresConfig;
 pub use problem::{Invalid, Problem};
+pub use proxy::{MoveSessions, Proxy};
+pub use raft::RaftConfig;
 pub use redaction::{STARS, difference, private_part, shown_config, shown_parameter, without_words_of};
 pub use relations::{check_ttl, notes, ttl_floor_ms};
 pub use releases::{untested_version, version_warning};
 pub use reread::{ReloadedConfig, reread};
+pub use restapi::{Ctl, RestApi, TlsOptions, VerifyClient};
 pub use secret::Secret;
 pub use settings::{mistyped, settings};
 pub use template::NodeTemplate;
 pub use units::join as host_port;
 pub use units::{address, boolean};
+pub use watchdog::{Watchdog, WatchdogMode};
 
 use std::collections::BTreeMap;
 use std::path::Path;

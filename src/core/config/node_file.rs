@@ -1,18 +1,15 @@
 //! Reads the sections that every node has into a [`Config`].
 
-use super::allowlist::Allowed;
 use super::key_check::{nearest, survey};
-use super::keys::{self, Kind, REST_PORT};
+use super::keys::{self, Kind};
 use super::methods;
-use super::model::{
-    Bootstrap, Config, Credentials, Ctl, RestApi, TlsOptions, VerifyClient, Vip, VipRole, Watchdog,
-    WatchdogMode,
-};
+use super::model::{Bootstrap, Config, Credentials, Vip, VipRole};
 use super::options;
 use super::postgresql;
-use super::raft::{self, join_or_empty};
+use super::raft;
 use super::reader::Reader;
 use super::relations;
+use super::restapi;
 use super::settings;
 use super::units;
 use super::value::Node;
@@ -44,7 +41,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     let proxy_errors = super::proxy::removed_features(reader, holds_data);
     let config = Config {
         path: path.to_owned(),
-        restapi: restapi(reader, &own_host),
+        restapi: restapi::read(reader, &own_host),
         postgresql: holds_data.then(|| {
             let mut section = postgresql::read(reader, &name, &own_host, env);
             section.backup = super::backup::read(reader, &section, &scope, &name);
@@ -52,13 +49,13 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         }),
         bootstrap: bootstrap(reader),
         tags: tags(reader),
-        watchdog: watchdog(reader),
+        watchdog: super::watchdog::read(reader),
         vip: vip(reader),
         notify: super::notify::read(reader),
         proxy: super::proxy::read(reader).filter(|_| proxy_errors.is_empty()),
         proxy_errors,
         log: super::log::read(reader),
-        ctl: ctl(reader),
+        ctl: restapi::ctl(reader),
         pem_files: reader.pem_files(),
         name: MemberName(name),
         scope,
@@ -119,97 +116,6 @@ fn check_name(reader: &mut Reader, key: &str, name: &str, most: usize) {
     }
 }
 
-fn restapi(reader: &mut Reader, own_host: &str) -> RestApi {
-    let listen = reader.listener("restapi.listen", REST_PORT);
-    let connect = reader.address("restapi.connect_address", Some(REST_PORT));
-    let (listen_host, port) = listen.unwrap_or_else(|| (own_host.to_owned(), REST_PORT));
-    let (connect_host, connect_port) = connect.unwrap_or_else(|| {
-        let host = if units::is_wildcard(&listen_host) {
-            own_host.to_owned()
-        } else {
-            listen_host.clone()
-        };
-        (host, port)
-    });
-    let connect_address = join_or_empty(&connect_host, connect_port);
-    reader.reachable("restapi.connect_address", (connect_host, connect_port));
-    RestApi {
-        listen: join_or_empty(&listen_host, port),
-        connect_address,
-        tls: restapi_tls(reader),
-        authentication: credentials(reader, "restapi.authentication"),
-        http_extra_headers: reader.parameters("restapi.http_extra_headers"),
-        https_extra_headers: reader.parameters("restapi.https_extra_headers"),
-        server_tokens: reader
-            .choice("restapi.server_tokens")
-            .unwrap_or_default()
-            .to_owned(),
-        allowlist: allowlist(reader),
-        allowlist_include_members: reader.flag("restapi.allowlist_include_members"),
-    }
-}
-
-/// All keys are validated, even if there is no certificate.
-fn restapi_tls(reader: &mut Reader) -> Option<TlsOptions> {
-    let keyfile = reader.path("restapi.keyfile");
-    let certfile = reader.path("restapi.certfile");
-    if keyfile.is_some() && certfile.is_none() {
-        reader.problem(
-            "restapi.certfile",
-            "is required when keyfile is set. Hint: set certfile, or remove keyfile",
-        );
-    }
-    let verify_client = match reader.choice("restapi.verify_client") {
-        Some("optional") => VerifyClient::Optional,
-        Some("required") => VerifyClient::Required,
-        _ => VerifyClient::None,
-    };
-    let crlfile = reader.path("restapi.crlfile");
-    if crlfile.is_some() && (certfile.is_none() || verify_client == VerifyClient::None) {
-        let message =
-            "has no effect: client certificates are requested only when certfile and verify_client are set";
-        reader.warn("restapi.crlfile", message);
-    }
-    Some(TlsOptions {
-        keyfile,
-        keyfile_password: reader.secret("restapi.keyfile_password"),
-        cafile: reader.path("restapi.cafile"),
-        crlfile,
-        verify_client,
-        ciphers: ciphers(reader),
-        certfile: certfile?,
-    })
-}
-
-fn ciphers(reader: &mut Reader) -> Option<Vec<u16>> {
-    const KEY: &str = "restapi.ciphers";
-    let list = reader.nonblank(KEY)?;
-    let parsed = reader.valid(KEY, super::ciphers::parse(&list))?;
-    if !parsed.without_effect.is_empty() {
-        let message = format!(
-            "ignoring unsupported entries: {}. Hint: {}",
-            parsed.without_effect.join(", "),
-            super::ciphers::supported()
-        );
-        reader.warn(KEY, message);
-    }
-    if !reader.has("restapi.certfile") {
-        reader.warn(
-            KEY,
-            "has no effect without certfile: TLS is not enabled for the REST API",
-        );
-    }
-    Some(parsed.suites)
-}
-
-fn allowlist(reader: &mut Reader) -> Vec<Allowed> {
-    const KEY: &str = "restapi.allowlist";
-    let words = reader.words(KEY).into_iter();
-    words
-        .filter_map(|word| reader.valid(KEY, Allowed::parse(&word)))
-        .collect()
-}
-
 pub(crate) fn credentials(reader: &mut Reader, section: &str) -> Option<Credentials> {
     let username = reader.text(&format!("{section}.username"));
     let mut passwords = reader.secrets(&format!("{section}.password")).into_iter();
@@ -228,17 +134,6 @@ pub(crate) fn credentials(reader: &mut Reader, section: &str) -> Option<Credenti
             reader.problem(section, "has a password but no username. Hint: add the username");
             None
         }
-    }
-}
-
-pub(crate) fn ctl(reader: &mut Reader) -> Ctl {
-    Ctl {
-        authentication: credentials(reader, "ctl.authentication"),
-        insecure: reader.flag("ctl.insecure"),
-        cacert: reader.path("ctl.cacert"),
-        certfile: reader.path("ctl.certfile"),
-        keyfile: reader.path("ctl.keyfile"),
-        keyfile_password: reader.secret("ctl.keyfile_password"),
     }
 }
 
@@ -342,24 +237,6 @@ fn shown_tags(root: &Node) -> String {
         }
     }
     serde_json::Value::Object(shown).to_string()
-}
-
-fn watchdog(reader: &mut Reader) -> Watchdog {
-    let mode = match reader.choice("watchdog.mode") {
-        Some("off") => WatchdogMode::Off,
-        Some("required") => WatchdogMode::Required,
-        // A watchdog that is not configured must not reset the machine.
-        _ if !reader.has("watchdog") => WatchdogMode::Off,
-        _ => WatchdogMode::Automatic,
-    };
-    let device = reader.path("watchdog.device").unwrap_or_default();
-    let testing = reader.choice("watchdog.driver") == Some("testing");
-    Watchdog {
-        mode,
-        device,
-        safety_margin_s: reader.number("watchdog.safety_margin").unwrap_or_default(),
-        testing,
-    }
 }
 
 fn vip(reader: &mut Reader) -> Option<Vip> {

@@ -4,6 +4,7 @@ use super::keys::{self, Presence};
 use super::reader::Reader;
 use super::secret::Secret;
 use super::units;
+use crate::section::section;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -34,32 +35,45 @@ pub struct Notify {
     pub pgbouncer: Option<Pgbouncer>,
 }
 
-/// `notify.haproxy:`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Haproxy {
-    /// Runtime sockets.
-    pub sockets: Vec<SocketAddress>,
-    /// The backend whose servers are named like the members.
-    pub backend: String,
+section! {
+    /// `notify.haproxy:`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Haproxy in "notify.haproxy";
+    fn read_fields(reader, key);
+
+    ["socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks."].fixed()
+    sockets: Vec<SocketAddress> = socket_addresses(reader, key, None);
+
+    ["backend", Text, Default("primary"), "Backend or listen section whose servers are named after the members."].fixed()
+    backend: String = reader.text(key).unwrap_or_default();
 }
 
-/// `notify.pgbouncer:`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pgbouncer {
-    /// The addresses of the instances; a path is the directory of the Unix socket.
-    pub addresses: Vec<SocketAddress>,
+section! {
+    /// `notify.pgbouncer:`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Pgbouncer in "notify.pgbouncer";
+    fn read_fields(reader, key, databases: Vec<String>);
+
+    ["address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of PgBouncer, or a list of them. PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, PgBouncer is not notified."].fixed()
+    addresses: Vec<SocketAddress> = socket_addresses(reader, key, Some(PGBOUNCER_PORT));
+
     /// The port in the Unix socket's name.
-    pub port: u16,
-    /// One of PgBouncer's `admin_users`.
-    pub username: String,
-    /// Its password.
-    pub password: Option<Secret>,
-    /// Whether that user is also the role that runs the `auth_query` of `configs/pgbouncer.ini`.
-    pub auth_query: bool,
-    /// The databases to pause; if empty, all.
-    pub databases: Vec<String>,
-    /// A file, included by pgbouncer.ini, that names the primary.
-    pub hosts_file: Option<PathBuf>,
+    port: u16 = PGBOUNCER_PORT;
+
+    ["username", Text, Default("pgbouncer"), "A user listed in PgBouncer's admin_users."].fixed()
+    username: String = reader.text(key).unwrap_or_default();
+
+    ["password", Secret, Optional("console-secret"), "Password of this user."].fixed()
+    password: Option<Secret> = reader.secret(key);
+
+    ["auth_query", Flag, Default("false"), "Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, and are tested through PgBouncer."].fixed()
+    auth_query: bool = reader.flag(key);
+
+    ["databases", List, Optional("[app]"), "Databases to pause. Default: all."].fixed()
+    databases: Vec<String> = databases;
+
+    ["hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed."].fixed()
+    hosts_file: Option<PathBuf> = reader.path(key);
 }
 
 impl Pgbouncer {
@@ -88,14 +102,14 @@ pub(super) fn read(reader: &mut Reader) -> Notify {
 
 fn haproxy(reader: &mut Reader) -> Option<Haproxy> {
     reader.has("notify.haproxy").then_some(())?;
-    let sockets = socket_addresses(reader, "notify.haproxy.socket", None);
-    let backend = reader.text("notify.haproxy.backend").unwrap_or_default();
+    let haproxy = Haproxy::read_fields(reader);
+    let backend = &haproxy.backend;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if backend.is_empty() || !backend.chars().all(is_plain) {
         let message = format!("\"{backend}\" is not a valid name for an HAProxy backend or listen section");
         reader.problem("notify.haproxy.backend", message);
     }
-    Some(Haproxy { sockets, backend })
+    Some(haproxy)
 }
 
 fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
@@ -105,8 +119,8 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
         let message = format!("\"{name}\" is not a valid PgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
-    let auth_query = reader.flag("notify.pgbouncer.auth_query");
-    if auth_query {
+    let pgbouncer = Pgbouncer::read_fields(reader, databases);
+    if pgbouncer.auth_query {
         for (key, value) in [
             ("notify.pgbouncer.username", Pgbouncer::AUTH_USER),
             ("postgresql.database", Pgbouncer::AUTH_DATABASE),
@@ -124,15 +138,7 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
             reader.problem("notify.pgbouncer.auth_query", message);
         }
     }
-    Some(Pgbouncer {
-        auth_query,
-        addresses: socket_addresses(reader, "notify.pgbouncer.address", Some(PGBOUNCER_PORT)),
-        port: PGBOUNCER_PORT,
-        username: reader.text("notify.pgbouncer.username").unwrap_or_default(),
-        password: reader.secret("notify.pgbouncer.password"),
-        databases,
-        hosts_file: reader.path("notify.pgbouncer.hosts_file"),
-    })
+    Some(pgbouncer)
 }
 
 /// Reads a list of addresses with at least one entry.

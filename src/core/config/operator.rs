@@ -2,11 +2,12 @@
 //! wrong, because a `patronictl.yaml` often contains nothing else.
 
 use super::keys::REST_PORT;
-use super::model::{Credentials, Ctl};
-use super::node_file::{credentials, ctl};
+use super::model::Credentials;
+use super::node_file::credentials;
 use super::problem::Problem;
 use super::raft;
 use super::reader::Reader;
+use super::restapi::{Ctl, ctl};
 use super::sources;
 use super::units;
 use std::collections::BTreeMap;

@@ -1,11 +1,58 @@
-//! Reads the section `raft:`, the only one that must be added to a file from Patroni.
+//! The section `raft:`, the only one that must be added to a file from Patroni.
 
 use super::keys::PEER_PORT;
-use super::model::RaftConfig;
 use super::reader::Reader;
+use super::secret::Secret;
 use super::units;
 use super::value::Node;
+use crate::section::section;
 use std::path::PathBuf;
+
+section! {
+    /// `raft:`.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct RaftConfig in "raft";
+    fn read_fields(reader, key, name: &str);
+
+    ["self_addr", Address, Required("10.0.0.11:2222"), "Address at which the other nodes reach this node's peer port. If not set, the node is a non-voting member and does not listen for peer connections."].fixed()
+    self_addr: String = own_address(reader);
+
+    ["bind_addr", Address, Optional("0.0.0.0:2222"), "Address on which the peer port listens. Default: self_addr."].fixed()
+    bind_addr: Option<String> = reader.address(key, None).map(|(host, port)| units::join(&host, port));
+
+    ["partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "Peer addresses of the other nodes. The list may include this node's own address. Without raft.password, a certificate for one of these hosts admits a peer; for that purpose, a reload applies a change."].fixed()
+    /// The other voters, without this node.
+    partner_addrs: Vec<String> = partners(reader, key, &self_addr);
+
+    ["data_dir", Path, Optional("/var/lib/matriarch/node1"), "Directory of the Raft log; must be outside PostgreSQL's directories. Default: /var/lib/matriarch/<name>."].fixed()
+    data_dir: PathBuf = data_dir(reader, name);
+
+    ["password", Secrets, Optional("a-long-secret"), "Secret shared by all nodes. Required unless certfile, keyfile and cafile are set or all addresses are loopback addresses. During rotation, set it to a list of the old and the new secret; both are accepted."]
+    passwords: Vec<Secret> = reader.secrets(key);
+
+    ["certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS. The name in the certificate must be the node's name."].fixed()
+    certfile: Option<PathBuf> = reader.path(key);
+
+    ["keyfile", Pem(PrivateKey), Optional("/etc/matriarch/node1.key"), "Private key (PEM) of the certificate."].fixed()
+    keyfile: Option<PathBuf> = reader.path(key);
+
+    ["cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "Certificate (PEM) of the CA that signed the node certificates."].fixed()
+    cafile: Option<PathBuf> = reader.path(key);
+
+    ["crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected."].fixed()
+    crlfile: Option<PathBuf> = reader.path(key);
+
+    ["heartbeat_interval", Duration, Default("50ms"), "Interval between heartbeats of the Raft leader; must be less than a third of election_min."].fixed()
+    heartbeat_interval_ms: u64 = reader.duration_ms(key);
+
+    ["election_min", Duration, Default("200ms"), "Minimum election timeout. A Raft election starts after election_max without a heartbeat, plus a random timeout between election_min and election_max."].fixed()
+    election_min_ms: u64 = reader.duration_ms(key);
+
+    ["election_max", Duration, Default("400ms"), "Maximum election timeout. ttl must be greater than 3 * election_max + report_interval + 500 ms."].fixed()
+    election_max_ms: u64 = reader.duration_ms(key);
+
+    { other("raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout", Any, IgnoredGroup("Raft timing is configured with heartbeat_interval, election_min and election_max")) };
+}
 
 impl RaftConfig {
     /// Whether the timings are the defaults.
@@ -26,24 +73,7 @@ pub(crate) fn read(reader: &mut Reader, name: &str) -> RaftConfig {
         let message = missing_section(reader.root(), name);
         reader.problem("raft", message);
     }
-    let self_addr = own_address(reader);
-    let bind_addr = reader
-        .address("raft.bind_addr", None)
-        .map(|(host, port)| units::join(&host, port));
-    let raft = RaftConfig {
-        partner_addrs: partners(reader, &self_addr),
-        self_addr,
-        bind_addr,
-        data_dir: data_dir(reader, name),
-        passwords: reader.secrets("raft.password"),
-        certfile: reader.path("raft.certfile"),
-        keyfile: reader.path("raft.keyfile"),
-        cafile: reader.path("raft.cafile"),
-        crlfile: reader.path("raft.crlfile"),
-        heartbeat_interval_ms: reader.duration_ms("raft.heartbeat_interval"),
-        election_min_ms: reader.duration_ms("raft.election_min"),
-        election_max_ms: reader.duration_ms("raft.election_max"),
-    };
+    let raft = RaftConfig::read_fields(reader, name);
     let files = [
         ("certfile", &raft.certfile),
         ("keyfile", &raft.keyfile),
@@ -92,12 +122,11 @@ fn own_address(reader: &mut Reader) -> String {
 }
 
 /// The partners without duplicates and without this node, which may be listed too.
-fn partners(reader: &mut Reader, self_addr: &str) -> Vec<String> {
-    const KEY: &str = "raft.partner_addrs";
+fn partners(reader: &mut Reader, key: &str, self_addr: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
-    for text in reader.words(KEY) {
-        if let Some(address) = reader.valid(KEY, units::address(&text, None))
-            && let Some((host, port)) = reader.reachable(KEY, address)
+    for text in reader.words(key) {
+        if let Some(address) = reader.valid(key, units::address(&text, None))
+            && let Some((host, port)) = reader.reachable(key, address)
         {
             let address = units::join(&host, port);
             if address != self_addr && !found.contains(&address) {

@@ -1,8 +1,9 @@
 //! Checks between keys: timings, directories, addresses, the number of voters.
 
 use super::commands::changed_commands;
-use super::model::{Config, RaftConfig, VipRole};
+use super::model::{Config, VipRole};
 use super::problem::Invalid;
+use super::raft::RaftConfig;
 use super::reader::Reader;
 use super::units;
 use crate::cluster::{Settings, SyncMode};

@@ -1,15 +1,21 @@
 //! The dynamic configuration, from `bootstrap.dcs` or JSON, checked and with defaults filled in.
 
 use super::gucs::{self, Rule};
+use super::ignored_slots::ignored_slots;
 use super::key_check::survey;
+use super::permanent_slots::permanent_slots;
 use super::problem::Problem;
 use super::reader::Reader;
-use super::settings_table;
 use super::standby_cluster::standby_cluster;
 use super::units;
 use super::value::{Node, Place, Value};
-use crate::cluster::{CrossSite, PostgresSettings, Settings, StandbyCluster, SyncMode, waits_for_standbys};
+use crate::cluster::settings_table::settings_table;
+use crate::cluster::{
+    CrossSite, PermanentSlot, PostgresSettings, Settings, Shared, SlotPattern, StandbyCluster, SyncMode,
+    waits_for_standbys,
+};
 use crate::decide::lease::ttl_floor_ms;
+use crate::section::section_reader;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -17,7 +23,10 @@ use std::sync::LazyLock;
 pub(crate) const DCS: &str = "bootstrap.dcs";
 const MAX_TTL_MS: u64 = 300_000;
 /// By default, the fence begins this long before the lease of a silent primary expires.
-pub(super) const FENCE_LEAD_MS: u64 = 1_500;
+const FENCE_LEAD_MS: u64 = 1_500;
+
+// `ROWS` and `read_fields` of `Settings` and `PostgresSettings`.
+settings_table!(section_reader);
 
 /// Parses the dynamic configuration (JSON text). Old names, units and quoted numbers are accepted.
 ///
@@ -68,11 +77,11 @@ impl Default for Settings {
 }
 
 /// The settings that are read, and whose errors are reported, before those of the table.
-pub(super) struct EarlySettings {
-    pub(super) ttl_ms: u64,
-    pub(super) report_interval_ms: u64,
-    pub(super) standby_cluster: Option<StandbyCluster>,
-    pub(super) maximum_ttl_ms: u64,
+struct EarlySettings {
+    ttl_ms: u64,
+    report_interval_ms: u64,
+    standby_cluster: Option<StandbyCluster>,
+    maximum_ttl_ms: u64,
 }
 
 /// Reads `bootstrap.dcs`, whose keys have been checked already.
@@ -106,7 +115,7 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         standby_cluster: standby_cluster(reader),
         maximum_ttl_ms: reader.duration_ms("bootstrap.dcs.maximum_ttl").min(MAX_TTL_MS),
     };
-    let mut settings = settings_table::read(reader, early);
+    let mut settings = Settings::read_fields(reader, early);
     check_sites(reader, &settings);
     if let Some(standby) = &mut settings.standby_cluster {
         standby.synchronous = settings.synchronous_mode != SyncMode::Off;
@@ -117,7 +126,7 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     settings
 }
 
-pub(super) fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {
+fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {
     match reader.choice(key) {
         Some("on") => SyncMode::On,
         Some("quorum") => SyncMode::Quorum,
@@ -125,7 +134,7 @@ pub(super) fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {
     }
 }
 
-pub(super) fn cross_site(reader: &mut Reader, key: &str) -> CrossSite {
+fn cross_site(reader: &mut Reader, key: &str) -> CrossSite {
     match reader.choice(key) {
         Some("prefer_remote") => CrossSite::PreferRemote,
         Some("remote_only") => CrossSite::RemoteOnly,
@@ -134,7 +143,7 @@ pub(super) fn cross_site(reader: &mut Reader, key: &str) -> CrossSite {
 }
 
 /// Reads a limit on silence. Unless it is set, it is at least `least_ms`, so that a long `ttl` alone tolerates long stalls.
-pub(super) fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
+fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
     let ms = reader.duration_ms(key);
     if reader.has(key) { ms } else { ms.max(least_ms) }
 }
@@ -191,27 +200,14 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     }
 }
 
-pub(super) fn postgresql(reader: &mut Reader) -> PostgresSettings {
+fn postgresql(reader: &mut Reader) -> PostgresSettings {
     let parameters = reader.parameters("bootstrap.dcs.postgresql.parameters");
     let recovery_conf = reader.parameters("bootstrap.dcs.postgresql.recovery_conf");
     warn_of_parameters(reader, &parameters);
     warn_of_reserved(reader, "bootstrap.dcs.postgresql.parameters", &parameters);
     warn_of_reserved(reader, "bootstrap.dcs.postgresql.recovery_conf", &recovery_conf);
     let timeout = reader.number("bootstrap.dcs.postgresql.pg_ctl_timeout");
-    PostgresSettings {
-        use_pg_rewind: reader.flag("bootstrap.dcs.postgresql.use_pg_rewind"),
-        use_slots: reader.flag("bootstrap.dcs.postgresql.use_slots"),
-        remove_on_rewind_failure: reader
-            .flag_if_given("bootstrap.dcs.postgresql.remove_data_directory_on_rewind_failure"),
-        remove_on_diverged_timelines: reader
-            .flag_if_given("bootstrap.dcs.postgresql.remove_data_directory_on_diverged_timelines"),
-        parameters,
-        recovery_conf,
-        pg_hba: reader.lines("bootstrap.dcs.postgresql.pg_hba"),
-        pg_ident: reader.lines("bootstrap.dcs.postgresql.pg_ident"),
-        pg_ctl_timeout_s: timeout.unwrap_or_default(),
-        shared: super::postgresql::shared(reader, "bootstrap.dcs.postgresql"),
-    }
+    PostgresSettings::read_fields(reader, parameters, recovery_conf, timeout.unwrap_or_default())
 }
 
 /// Warns about values that are not used; Patroni does the same and continues.
