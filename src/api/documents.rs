@@ -190,7 +190,7 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
         "unreachable": list(all.filter_map(|member| unreachable_member(&view, member))),
         "trouble": trouble(facts, now),
         // Not in Patroni.
-        "conditions": conditions(&health::assess(facts, now)),
+        "conditions": list(conditions(&health::assess(facts, now))),
         "pause": flag(facts.state.pause.is_on()),
         "scheduled_switchover": scheduled_switchover(facts),
         "scope": facts.scope.as_str(),
@@ -200,17 +200,17 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
 /// `GET /status`: the result of the health model.
 pub fn health_document(facts: &Facts, now: Moment) -> String {
     let health = health::assess(facts, now);
-    let linked = json!({"conditions": conditions(&health).unwrap_or_else(|| json!([]))});
+    let linked = json!({"conditions": conditions(&health)});
     dumps(&entries([json!(health), linked]).collect::<Value>())
 }
 
-/// The conditions, each with the link to its section of the runbook; `None` if there is none.
-pub(super) fn conditions(health: &Health) -> Option<Value> {
+/// The conditions, each with the link to its section of the runbook.
+pub(super) fn conditions(health: &Health) -> Vec<Value> {
     let linked = |condition: &Condition| {
         let link = json!({"runbook": format!("docs/runbook.md#{}", condition.code.as_str())});
         entries([json!(condition), link]).collect::<Value>()
     };
-    (!health.conditions.is_empty()).then(|| health.conditions.iter().map(linked).collect())
+    health.conditions.iter().map(linked).collect()
 }
 
 /// Why this node's documents may be out of date.

@@ -1,20 +1,15 @@
 //! `GET /members`: the members of the Raft group and their votes, which `/cluster` cannot express.
 //!
-//! ```text
-//! {scope, members: [{name, raft_id, address, vote, data, level, last_heard_ms, leaving}], removed: [name]}
-//! vote: leader | voter | learner | none
-//! ```
-//!
 //! A learner is shown as a voter only after the membership change has completed (joint consensus, section 4.3 of Ongaro's
 //! dissertation). Until then the old voters are still needed, and an operator who waits for the new voter before removing another
 //! node would remove one too many. A member without a Raft port shows it during the change already.
 
+use super::responses::{MembersDocument, RaftMember};
 use super::wire::dumps;
 use matriarch_core::cluster::{Facts, Member, Moment};
-use serde_json::{Value, json};
 
 pub(super) fn members_document(facts: &Facts, now: Moment) -> String {
-    let members: Vec<Value> = facts
+    let members = facts
         .state
         .members
         .values()
@@ -25,11 +20,14 @@ pub(super) fn members_document(facts: &Facts, now: Moment) -> String {
         .removed
         .keys()
         .filter(|name| facts.state.member(name).is_none());
-    let removed: Vec<&str> = gone.map(|name| name.as_str()).collect();
-    dumps(&json!({"scope": facts.scope, "members": members, "removed": removed}))
+    dumps(&MembersDocument {
+        scope: facts.scope.clone(),
+        members,
+        removed: gone.cloned().collect(),
+    })
 }
 
-fn row(facts: &Facts, member: &Member, now: Moment) -> Value {
+fn row(facts: &Facts, member: &Member, now: Moment) -> RaftMember {
     let info = &member.info;
     let seen = facts
         .members
@@ -40,16 +38,16 @@ fn row(facts: &Facts, member: &Member, now: Moment) -> Value {
     } else {
         now.since(facts.members_at)
     };
-    json!({
-        "name": info.name.as_str(),
-        "raft_id": info.raft_id.to_string(),
-        "address": info.raft_addr,
-        "vote": vote(facts, member),
-        "data": !member.is_witness(),
-        "level": info.level,
-        "last_heard_ms": seen.map(|seen| seen.age_ms.saturating_add(since)),
-        "leaving": facts.state.is_removed(&info.name),
-    })
+    RaftMember {
+        name: info.name.clone(),
+        raft_id: info.raft_id.to_string(),
+        address: info.raft_addr.clone(),
+        vote: vote(facts, member).to_owned(),
+        data: !member.is_witness(),
+        level: info.level,
+        last_heard_ms: seen.map(|seen| seen.age_ms.saturating_add(since)),
+        leaving: facts.state.is_removed(&info.name),
+    }
 }
 
 /// The member's role in Raft.
@@ -68,6 +66,7 @@ fn vote(facts: &Facts, member: &Member) -> &'static str {
 mod tests {
     use super::super::fixtures::{self, NOW};
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
     fn every_member_is_listed_with_its_role() {

@@ -49,6 +49,7 @@ mod origin;
 mod query;
 mod requests;
 mod resolve;
+pub(crate) mod responses;
 mod route;
 mod serve;
 mod stream;

@@ -4,6 +4,7 @@ use super::args::target::ClusterAddress;
 use super::error::CliError;
 use crate::rest_client::{self as http, ApiRequest, ApiResponse, RequestError, Trust};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Status of a node that refuses changes from this address; nothing was done.
@@ -32,6 +33,16 @@ pub(super) struct Answer {
     pub(super) tag: Option<String>,
     /// Whether the document may lack changes that were made before the request.
     pub(super) is_stale: bool,
+}
+
+impl Answer {
+    /// Converts the document to its type; `what` names that in the error.
+    pub(super) fn parse<T: DeserializeOwned>(&self, what: &'static str) -> Result<T, CliError> {
+        T::deserialize(&self.document).map_err(|_| CliError::Answer {
+            url: self.url.clone(),
+            what,
+        })
+    }
 }
 
 impl Client {

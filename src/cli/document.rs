@@ -24,7 +24,7 @@ pub(super) fn array<'a>(value: &'a Value, key: &str) -> &'a [Value] {
         .map_or(&[], Vec::as_slice)
 }
 
-/// The conditions of `/cluster` or `/explain`.
+/// The conditions of `/cluster`.
 pub(super) fn conditions(document: &Value) -> impl Iterator<Item = Condition> {
     array(document, "conditions")
         .iter()

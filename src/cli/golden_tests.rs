@@ -6,6 +6,7 @@ use super::error::Style;
 use super::output::member_table::Members;
 use super::output::rows::Format;
 use crate::api::fixtures::{NOW, add_witness, facts, make_synchronous, name, postgres, promotion, recorded};
+use crate::api::responses::ExplainDocument;
 use crate::api::{cluster_document, explain_document, history_document};
 use crate::rest_client::RequestError;
 use matriarch_core::cluster::{Facts, Lsn, Moment, Primacy, Role, SyncMode};
@@ -16,15 +17,16 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
+fn explanation(facts: &Facts) -> ExplainDocument {
+    serde_json::from_str(&explain_document(facts, NOW)).unwrap()
+}
+
 const ID: Option<&str> = Some("7710449293417045261");
 
 fn list(facts: &Facts, extended: bool, format: Format) -> String {
-    let (cluster, explained) = (
-        json(&cluster_document(facts, NOW)),
-        json(&explain_document(facts, NOW)),
-    );
+    let (cluster, explained) = (json(&cluster_document(facts, NOW)), explanation(facts));
     let witnesses = if extended {
-        explained["members"].as_array().unwrap().as_slice()
+        explained.members.as_slice()
     } else {
         &[]
     };
@@ -197,8 +199,8 @@ fn histories() {
     recorded("src/cli/testdata/history.tsv", &sheet(&facts).render(Format::Tsv));
 }
 
-fn explained(facts: &Facts, holder: Option<Result<Value, RequestError>>) -> String {
-    let here = json(&explain_document(facts, NOW));
+fn explained(facts: &Facts, holder: Option<Result<ExplainDocument, RequestError>>) -> String {
+    let here = explanation(facts);
     Explanation {
         here: &here,
         holder,
@@ -211,7 +213,7 @@ fn explained(facts: &Facts, holder: Option<Result<Value, RequestError>>) -> Stri
 fn explanations() {
     let mut replica = facts(1);
     add_witness(&mut replica);
-    let primary = json(&explain_document(&facts(0), NOW));
+    let primary = explanation(&facts(0));
     recorded(
         "src/cli/testdata/explain.txt",
         &explained(&replica, Some(Ok(primary))),
@@ -250,11 +252,25 @@ fn explanations() {
 }
 
 #[test]
+fn an_explanation_of_another_version_is_readable() {
+    let mut document = json(&explain_document(&facts(1), NOW));
+    document.as_object_mut().unwrap().remove("configured_ttl_ms");
+    document["added_later"] = json!(1);
+    document["conditions"] = json!([{"code": "added-later"}]);
+    let explanation = Explanation {
+        here: &serde_json::from_value(document).unwrap(),
+        holder: None,
+        style: Style::PLAIN,
+    };
+    assert!(explanation.text().contains("Primary:  node0"));
+}
+
+#[test]
 fn synchronous_replication() {
     for (word, mode) in [("on", SyncMode::On), ("quorum", SyncMode::Quorum)] {
         let mut facts = facts(1);
         make_synchronous(&mut facts, mode);
-        let primary = json(&explain_document(&facts, NOW));
+        let primary = explanation(&facts);
         let text = list(&facts, false, Format::Pretty) + "\n" + &explained(&facts, Some(Ok(primary)));
         recorded(&format!("src/cli/testdata/sync_{word}.txt"), &text);
     }

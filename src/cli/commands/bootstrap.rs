@@ -3,12 +3,12 @@
 //! Nodes normally wait for every node that their files name: a missing one may hold the data, or may still belong to the
 //! group. Only a person can rule that out, so the command asks for the cluster's name as confirmation.
 
-use crate::cli::document::text;
+use crate::api::responses::ExplainDocument;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,19 +34,19 @@ impl Bootstrap {
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let name = cluster.name().to_owned();
-        let explained = cluster.get("/explain").await?.document;
-        if let Some(id) = explained.get("system_id").and_then(Value::as_str) {
+        let explained: ExplainDocument = cluster.get("/explain").await?.parse("an explanation")?;
+        if let Some(id) = explained.system_id {
             return Err(refused!(
                 "cannot bootstrap cluster {name}: it is already initialized with system identifier {id}"
             ));
         }
-        let standing = explained.get("standing").unwrap_or(&Value::Null);
-        let reason = match text(standing, "reason") {
+        let standing = explained.standing.unwrap_or_default();
+        let reason = match standing.reason.as_str() {
             "" => "the nodes are still discovering each other. Hint: retry in a few seconds",
             reason => reason,
         };
         console.say(&format!("Cluster {name}: {reason}"))?;
-        let anew = text(standing, "rule") == "no-group";
+        let anew = standing.rule == "no-group";
         if self.without.is_empty() && !anew {
             return Ok(CommandStatus::Refused);
         }

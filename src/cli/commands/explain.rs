@@ -1,13 +1,15 @@
 //! `explain`: the rule in force and since when, who may be promoted, and why each other member may not.
 
 use super::explain_sync;
-use crate::cli::client::{Answer, Client};
-use crate::cli::document::{array, conditions, flag, number, text};
+use crate::api::responses::{EventEntry, ExplainDocument, MemberStatus};
+use crate::cli::client::Client;
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
 use crate::cli::{CommandStatus, Console, Target};
 use crate::rest_client::RequestError;
 use clap::Args;
+use matriarch_core::cluster::{Condition, MemberName, Timeline};
+use serde::Deserialize;
 use serde_json::Value;
 use std::fmt::Write;
 
@@ -46,9 +48,10 @@ impl Explain {
             console.print(&(crate::api::dumps(&answer.document) + "\n"))?;
             return Ok(CommandStatus::Success);
         }
-        let holder = holder_view(&client, &answer).await;
+        let here = answer.parse("an explanation")?;
+        let holder = holder_view(&client, &here).await;
         let explanation = Explanation {
-            here: &answer.document,
+            here: &here,
             holder,
             style: console.style(),
         };
@@ -58,27 +61,28 @@ impl Explain {
 }
 
 /// Fetches the primary's own document, because only the primary knows the remaining time of its lease.
-async fn holder_view(client: &Client, answer: &Answer) -> Option<Result<Value, RequestError>> {
-    let here = &answer.document;
-    let name = here
-        .get("primary")
-        .filter(|primary| primary.is_object())
-        .map(|primary| text(primary, "name"))?;
-    if name == text(here, "name") {
+async fn holder_view(
+    client: &Client,
+    here: &ExplainDocument,
+) -> Option<Result<ExplainDocument, RequestError>> {
+    let name = &here.primary.as_ref()?.name;
+    if *name == here.name {
         return Some(Ok(here.clone()));
     }
-    let member = array(here, "members")
-        .iter()
-        .find(|member| text(member, "name") == name)?;
-    Some(client.get_from(text(member, "api_url"), "/explain").await)
+    let url = &here.member(name.as_str())?.api_url;
+    let parse = |document| {
+        serde_json::from_value(document)
+            .map_err(|_| RequestError::Unknown("response is not an explanation".to_owned()))
+    };
+    Some(client.get_from(url, "/explain").await.and_then(parse))
 }
 
 /// Input of the text.
 pub(crate) struct Explanation<'a> {
     /// The document of the node that was asked.
-    pub(crate) here: &'a Value,
+    pub(crate) here: &'a ExplainDocument,
     /// The primary's own document or why it is missing; `None` without a primary.
-    pub(crate) holder: Option<Result<Value, RequestError>>,
+    pub(crate) holder: Option<Result<ExplainDocument, RequestError>>,
     pub(crate) style: Style,
 }
 
@@ -86,17 +90,14 @@ impl Explanation<'_> {
     pub(crate) fn text(&self) -> String {
         let mut output = String::new();
         let here = self.here;
-        let id = here
-            .get("system_id")
-            .and_then(Value::as_str)
-            .unwrap_or("no data yet");
+        let id = here.system_id.as_deref().unwrap_or("no data yet");
         let _ = writeln!(
             output,
             "{} ({id}), epoch {}, cluster state version {}, as known to {}\n",
-            self.style.bold(&format!("Cluster {}", text(here, "scope"))),
-            number(here, "epoch"),
-            number(here, "revision"),
-            text(here, "name"),
+            self.style.bold(&format!("Cluster {}", here.scope)),
+            here.epoch,
+            here.revision,
+            here.name,
         );
         let lines = [
             ("Primary", self.primary()),
@@ -107,13 +108,13 @@ impl Explanation<'_> {
             ("ttl", self.ttl()),
         ];
         let mut lines: Vec<(&str, String)> = lines.into();
-        if let Some(sync) = here.get("sync").filter(|sync| sync.is_object()) {
+        if let Some(sync) = here.sync.as_ref() {
             lines.push(("Sync", explain_sync::acknowledging(sync, self.style)));
-            let holder = here.get("primary").map(|primary| text(primary, "name"));
+            let holder = here.primary.as_ref().map(|primary| primary.name.as_str());
             let electing = explain_sync::electing(sync, holder.unwrap_or_default(), self.style);
             lines.extend(electing.into_iter().map(|line| ("Election", line)));
         }
-        for procedure in array(here, "procedures").iter().filter_map(Value::as_str) {
+        for procedure in &here.procedures {
             lines.push(("Procedure", procedure.to_owned()));
         }
         for (name, line) in lines {
@@ -132,17 +133,17 @@ impl Explanation<'_> {
 
     fn primary(&self) -> String {
         let here = self.here;
-        let Some(primary) = here.get("primary").filter(|primary| primary.is_object()) else {
+        let Some(primary) = here.primary.as_ref() else {
             return self.style.warning("none yet");
         };
-        let how = match text(primary, "origin") {
+        let how = match primary.origin.as_str() {
             "promotion" => "by promotion",
             "restart" => "by a restart in place",
             _ => "since the cluster was created",
         };
-        match primary.get("timeline").and_then(Value::as_u64) {
-            Some(timeline) => format!("{} on timeline {timeline}, {how}", text(primary, "name")),
-            None => format!("{}, {how}", text(primary, "name")),
+        match primary.timeline {
+            Some(Timeline(timeline)) => format!("{} on timeline {timeline}, {how}", primary.name),
+            None => format!("{}, {how}", primary.name),
         }
     }
 
@@ -154,30 +155,30 @@ impl Explanation<'_> {
                     .style
                     .warning(&format!("unknown; the primary did not respond: {reason}"));
             }
-            Some(Ok(document)) => document.get("lease"),
+            Some(Ok(document)) => &document.lease,
         };
-        let Some(lease) = lease.filter(|lease| flag(lease, "held")) else {
+        if !lease.held {
             return self
                 .style
                 .warning("the primary has no lease, so it accepts no writes");
-        };
-        let gate = if flag(lease, "gate_open") {
+        }
+        let gate = if lease.gate_open {
             "accepting writes"
         } else {
             "not accepting writes yet"
         };
-        format!("{} left, {gate}", seconds(number(lease, "remaining_ms")))
+        format!("{} left, {gate}", seconds(lease.remaining_ms))
     }
 
     fn rule(&self) -> String {
-        if let Some(trouble) = self.here.get("trouble").and_then(Value::as_str) {
+        if let Some(trouble) = self.here.trouble.as_deref() {
             return self.style.warning(&format!("none: {trouble}"));
         }
-        match self.here.get("standing").filter(|standing| standing.is_object()) {
+        match self.here.standing.as_ref() {
             Some(standing) => {
-                let rule = format!("{}: {}", text(standing, "rule"), text(standing, "reason"));
-                let is_own = text(standing, "rule") == "no-group";
-                match number(self.here, "leader_contact_ms") {
+                let rule = format!("{}: {}", standing.rule, standing.reason);
+                let is_own = standing.rule == "no-group";
+                match self.here.leader_contact_ms {
                     heard if heard > OLD_MS && !is_own => {
                         let old = format!("{rule} (as of {} ago)", seconds(heard));
                         self.style.warning(&old)
@@ -192,19 +193,19 @@ impl Explanation<'_> {
     }
 
     fn since(&self) -> String {
-        match array(self.here, "events").last() {
+        match self.here.events.last() {
             Some(event) => change(event),
             None => "no primary has been chosen yet".to_owned(),
         }
     }
 
     fn raft(&self) -> String {
-        let raft = self.here.get("raft").unwrap_or(&Value::Null);
-        let voters = array(raft, "voters").len();
-        let rest = format!("in term {}, {voters} voters", number(raft, "term"));
-        let heard = seconds(number(self.here, "leader_contact_ms"));
-        match raft.get("leader").and_then(Value::as_str) {
-            Some(leader) if flag(raft, "leading") => format!("{leader} (this node) leads {rest}"),
+        let raft = &self.here.raft;
+        let voters = raft.voters.len();
+        let rest = format!("in term {}, {voters} voters", raft.term);
+        let heard = seconds(self.here.leader_contact_ms);
+        match &raft.leader {
+            Some(leader) if raft.leading => format!("{leader} (this node) leads {rest}"),
             Some(leader) => format!("{leader} leads {rest}; last contact {heard} ago"),
             None => self
                 .style
@@ -213,7 +214,7 @@ impl Explanation<'_> {
     }
 
     fn ttl(&self) -> String {
-        let (ttl, wait) = (number(self.here, "ttl_ms"), number(self.here, "wait_ttl_ms"));
+        let (ttl, wait) = (self.here.ttl_ms, self.here.wait_ttl_ms);
         let mut line = format!(
             "{}: the lease of a failed primary expires within {}",
             seconds(ttl),
@@ -226,7 +227,7 @@ impl Explanation<'_> {
                 seconds(wait)
             );
         }
-        let configured = number(self.here, "configured_ttl_ms");
+        let configured = self.here.configured_ttl_ms;
         if configured > 0 && ttl > configured {
             let _ = write!(
                 line,
@@ -246,18 +247,14 @@ impl Explanation<'_> {
 
     fn members(&self) -> Table {
         let headings = ["Member", "Promotable", "Details", "Last report"];
-        let primary = self
-            .here
-            .get("primary")
-            // Without a majority this may be a former primary.
-            .filter(|_| self.here.get("trouble").is_none())
-            .map(|primary| text(primary, "name"))
-            .unwrap_or_default();
-        let row = |member: &Value| {
-            let (may, why) = verdict(member, text(member, "name") == primary);
-            let seen = member.get("seen_ms").and_then(Value::as_u64);
-            let seen = seen.map_or("never".to_owned(), |ms| format!("{} ago", seconds(ms)));
-            vec![text(member, "name").to_owned(), may.to_owned(), why, seen]
+        // Without a majority this may be a former primary.
+        let primary = self.here.primary.as_ref().filter(|_| self.here.trouble.is_none());
+        let row = |member: &MemberStatus| {
+            let (may, why) = verdict(member, primary.is_some_and(|primary| primary.name == member.name));
+            let age = member
+                .seen_ms
+                .map_or("never".to_owned(), |ms| format!("{} ago", seconds(ms)));
+            vec![member.name.to_string(), may.to_owned(), why, age]
         };
         Table {
             title: None,
@@ -265,18 +262,21 @@ impl Explanation<'_> {
                 .iter()
                 .map(|name| ((*name).to_owned(), *name == "Last report"))
                 .collect(),
-            rows: array(self.here, "members").iter().map(row).collect(),
+            rows: self.here.members.iter().map(row).collect(),
         }
     }
 
     fn conditions(&self) -> String {
-        conditions(self.here)
+        self.here
+            .conditions
+            .iter()
+            .filter_map(|condition| Condition::deserialize(condition).ok())
             .map(|condition| self.style.warning(&condition.to_string()) + "\n")
             .collect()
     }
 
     fn changes(&self) -> String {
-        let events = array(self.here, "events");
+        let events = &self.here.events;
         if events.is_empty() {
             return String::new();
         }
@@ -289,20 +289,20 @@ impl Explanation<'_> {
 }
 
 /// Whether a member may be promoted, and why not or what it is doing.
-fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
+fn verdict(member: &MemberStatus, is_primary: bool) -> (&'static str, String) {
     let (may, why) = if is_primary {
         ("primary", String::new())
-    } else if flag(member, "witness") {
+    } else if member.witness {
         ("no", "a witness holds no data".to_owned())
     } else {
-        match member.get("may_promote").and_then(Value::as_bool) {
+        match member.may_promote {
             Some(true) => ("yes", String::new()),
-            Some(false) => ("no", text(member, "why_not").to_owned()),
-            None if flag(member, "fit") => ("unknown", "not reported by the Raft leader".to_owned()),
-            None => ("no", text(member, "unfit_reason").to_owned()),
+            Some(false) => ("no", member.why_not.clone().unwrap_or_default()),
+            None if member.fit => ("unknown", "not reported by the Raft leader".to_owned()),
+            None => ("no", member.unfit_reason.clone().unwrap_or_default()),
         }
     };
-    if member.get("present").and_then(Value::as_bool) == Some(false) {
+    if !member.present {
         // Its last report is outdated.
         let more = Some(why).filter(|why| !why.is_empty());
         return (
@@ -310,41 +310,30 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
             more.map_or("unreachable".to_owned(), |why| format!("unreachable; {why}")),
         );
     }
-    let position = match (
-        member.get("state").and_then(Value::as_str),
-        member.get("lsn").and_then(Value::as_str),
-    ) {
+    let position = match (member.state.as_deref(), member.lsn.as_deref()) {
         (Some(state), Some(lsn)) => format!("{state} at {lsn}"),
         (Some(state), None) => state.to_owned(),
         (None, _) => String::new(),
     };
-    let rule = match text(member, "duty_rule") {
-        "" => String::new(),
-        name => format!("rule {name}"),
-    };
+    let rule = member.duty_rule.as_ref().map(|name| format!("rule {name}"));
     let parts = [
         why.as_str(),
         &position,
-        text(member, "activity"),
-        text(member, "tenure"),
-        &rule,
+        member.activity.as_deref().unwrap_or_default(),
+        member.tenure.as_deref().unwrap_or_default(),
+        rule.as_deref().unwrap_or_default(),
     ];
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     (may, parts.join("; "))
 }
 
-fn change(event: &Value) -> String {
-    let who = event
-        .get("member")
-        .and_then(Value::as_str)
-        .unwrap_or("no primary");
+fn change(event: &EventEntry) -> String {
+    let who = event.member.as_ref().map_or("no primary", MemberName::as_str);
     // Whole seconds; `history` has the rest.
-    let at = text(event, "at").get(..19).unwrap_or_default().replace('T', " ");
+    let at = event.at.get(..19).unwrap_or_default().replace('T', " ");
     format!(
         "{at} UTC, epoch {}: {who} (rule {}): {}",
-        number(event, "epoch"),
-        text(event, "rule"),
-        text(event, "reason")
+        event.epoch, event.rule, event.reason
     )
 }
 

@@ -1,20 +1,19 @@
 //! The lines of `explain` about synchronous replication.
 
-use crate::cli::document::{array, flag, number, text};
+use crate::api::responses::{QuorumStatus, SyncStatus};
 use crate::cli::error::Style;
-use serde_json::Value;
+use matriarch_core::cluster::MemberName;
 
 /// Which members acknowledge a commit.
-pub(super) fn acknowledging(sync: &Value, style: Style) -> String {
-    let quorums = array(sync, "quorums");
-    let Some(current) = quorums.last() else {
-        let mode = text(sync, "mode");
+pub(super) fn acknowledging(sync: &SyncStatus, style: Style) -> String {
+    let Some(current) = sync.quorums.last() else {
+        let mode = &sync.mode;
         return style.warning(&format!(
             "synchronous_mode is {mode}, but it is not in effect yet"
         ));
     };
-    let primary = text(current, "primary");
-    let who = match (number(current, "count"), number(current, "need")) {
+    let primary = &current.primary;
+    let who = match (current.count, current.need) {
         (0, _) => style.warning(&format!(
             "{primary} has no synchronous standby, so no other member can be promoted"
         )),
@@ -26,7 +25,7 @@ pub(super) fn acknowledging(sync: &Value, style: Style) -> String {
             some_of(count, current)
         ),
     };
-    let changing = match (text(sync, "mode"), flag(sync, "settled")) {
+    let changing = match (sync.mode.as_str(), sync.settled) {
         ("off", _) => "; synchronous replication is being disabled",
         (_, false) => "; the synchronous set is being changed",
         _ => "",
@@ -35,17 +34,17 @@ pub(super) fn acknowledging(sync: &Value, style: Style) -> String {
 }
 
 /// Which members an election must reach: one line per quorum.
-pub(super) fn electing(sync: &Value, holder: &str, style: Style) -> Vec<String> {
-    array(sync, "quorums")
+pub(super) fn electing(sync: &SyncStatus, holder: &str, style: Style) -> Vec<String> {
+    sync.quorums
         .iter()
         .map(|quorum| one(quorum, holder, style))
         .collect()
 }
 
-fn one(quorum: &Value, holder: &str, style: Style) -> String {
-    let (primary, need) = (text(quorum, "primary"), number(quorum, "need"));
+fn one(quorum: &QuorumStatus, holder: &str, style: Style) -> String {
+    let (primary, need) = (quorum.primary.as_str(), quorum.need);
     let others = some_of(need, quorum);
-    let whom = match (need, number(quorum, "count"), primary == holder) {
+    let whom = match (need, quorum.count, primary == holder) {
         (0, ..) => {
             return "any member can be promoted, because no commit can have been acknowledged".to_owned();
         }
@@ -57,23 +56,20 @@ fn one(quorum: &Value, holder: &str, style: Style) -> String {
         (.., true) => format!("if {primary} fails, {others} must be reachable"),
         (.., false) => format!("either {primary} or {others} must be reachable"),
     };
-    if flag(quorum, "met") {
+    if quorum.met {
         return format!("{whom}; currently satisfied");
     }
-    let missing = array(quorum, "missing").iter().filter_map(Value::as_str);
+    let missing = quorum.missing.iter().flatten().map(MemberName::as_str);
     let missing: Vec<&str> = missing.filter(|name| *name != holder).collect();
     style.warning(&format!("{whom}; unavailable: {}", missing.join(", ")))
 }
 
 /// `count` of a quorum's members, in words.
-fn some_of(count: u64, quorum: &Value) -> String {
-    let members: Vec<&str> = array(quorum, "members")
-        .iter()
-        .filter_map(Value::as_str)
-        .collect();
+fn some_of(count: usize, quorum: &QuorumStatus) -> String {
+    let members: Vec<&str> = quorum.members.iter().map(MemberName::as_str).collect();
     match members.as_slice() {
         [one] => (*one).to_owned(),
-        all if count == all.len() as u64 => format!("all of {}", all.join(", ")),
+        all if count == all.len() => format!("all of {}", all.join(", ")),
         all => format!("{count} of {}", all.join(", ")),
     }
 }

@@ -1,8 +1,9 @@
 //! `list` and `topology`: the members of a cluster, in Patroni's table.
 
+use crate::api::responses::ExplainDocument;
 use crate::cli::args::watch::WatchOptions;
 use crate::cli::client::Client;
-use crate::cli::document::{array, text};
+use crate::cli::document::text;
 use crate::cli::error::{self, CliError};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::{self, Members};
@@ -96,14 +97,14 @@ impl List {
     ) -> Result<(String, Vec<String>), CliError> {
         let cluster = Cluster::of_client(client.clone()).await?;
         *client = cluster.client().clone();
-        let explained = if self.extended {
+        let answer = if self.extended {
             client.get("/explain").await.ok()
         } else {
             None
         };
-        let witnesses = explained
-            .as_ref()
-            .map_or(&[][..], |answer| array(&answer.document, "members"));
+        let explained: ExplainDocument = answer
+            .and_then(|answer| serde_json::from_value(answer.document).ok())
+            .unwrap_or_default();
         let answering = text(cluster.document(), "scope");
         let mut wanted: Vec<&str> = self.cluster.iter().map(String::as_str).collect();
         if wanted.is_empty() {
@@ -122,7 +123,7 @@ impl List {
             let members = Members {
                 name,
                 cluster: if known { cluster.document() } else { &Value::Null },
-                witnesses: if known { witnesses } else { &[] },
+                witnesses: if known { &explained.members } else { &[] },
             };
             let system_id = cluster.system_id().filter(|_| known);
             shown.push_str(&if self.tree {

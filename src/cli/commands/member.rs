@@ -1,6 +1,6 @@
 //! `member list|add|remove`: the members of the Raft group and their votes.
 
-use crate::cli::document::{array, flag, text};
+use crate::api::responses::{MembersDocument, RaftMember};
 use crate::cli::output::rows::{Column, Format, ResultTable};
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use crate::rest_client::{ApiRequest, ApiResponse};
@@ -52,13 +52,10 @@ impl MemberCommand {
         match self.what {
             Action::List { cluster, format } => {
                 let mut cluster = Cluster::find(target, cluster.as_deref(), console).await?;
-                let answer = cluster.get("/members").await?;
-                console.print(&sheet(&answer.document).render(format))?;
+                let document: MembersDocument = cluster.get("/members").await?.parse("a list of members")?;
+                console.print(&sheet(&document).render(format))?;
                 if format == Format::Pretty {
-                    for name in array(&answer.document, "removed")
-                        .iter()
-                        .filter_map(Value::as_str)
-                    {
+                    for name in &document.removed {
                         console.say(&format!(
                             " Removed: {name} (`matriarch member add {name}` allows it to rejoin)"
                         ))?;
@@ -112,9 +109,9 @@ fn report(reply: &ApiResponse, console: &mut Console<'_>) -> Result<CommandStatu
     Ok(CommandStatus::from_success(well))
 }
 
-fn sheet(document: &Value) -> ResultTable {
+fn sheet(document: &MembersDocument) -> ResultTable {
     ResultTable {
-        title: Some(format!("Members of {}", text(document, "scope"))),
+        title: Some(format!("Members of {}", document.scope)),
         columns: vec![
             Column::left("Member"),
             Column::left("Raft id"),
@@ -124,32 +121,32 @@ fn sheet(document: &Value) -> ResultTable {
             Column::right("Last report"),
             Column::right("Level"),
         ],
-        rows: array(document, "members").iter().map(row).collect(),
+        rows: document.members.iter().map(row).collect(),
     }
 }
 
-fn row(member: &Value) -> Vec<Value> {
-    let vote = match flag(member, "leaving") {
-        true => format!("{} (leaving)", text(member, "vote")),
-        false => text(member, "vote").to_owned(),
+fn row(member: &RaftMember) -> Vec<Value> {
+    let vote = match member.leaving {
+        true => format!("{} (leaving)", member.vote),
+        false => member.vote.clone(),
     };
-    let heard = match member.get("last_heard_ms").and_then(Value::as_u64) {
+    let heard = match member.last_heard_ms {
         Some(ms) if ms < AWAY_MS => format!("{ms} ms"),
         Some(ms) => format!("{} s", ms / 1_000),
         None => "never".to_owned(),
     };
-    let address = match text(member, "address") {
+    let address = match member.address.as_str() {
         "" => "none",
         address => address,
     };
     vec![
-        text(member, "name").into(),
-        text(member, "raft_id").into(),
+        member.name.as_str().into(),
+        member.raft_id.as_str().into(),
         address.into(),
         vote.into(),
-        if flag(member, "data") { "yes" } else { "witness" }.into(),
+        if member.data { "yes" } else { "witness" }.into(),
         heard.into(),
-        member.get("level").cloned().unwrap_or_default(),
+        member.level.into(),
     ]
 }
 
@@ -165,7 +162,7 @@ mod tests {
             {"name": "n2", "raft_id": "7", "address": "", "vote": "none", "data": false,
              "level": 3, "last_heard_ms": 61_000, "leaving": true},
         ], "removed": []});
-        let table = sheet(&document).render(Format::Tsv);
+        let table = sheet(&serde_json::from_value(document).unwrap()).render(Format::Tsv);
         let expected = "Member\tRaft id\tAddress\tVote\tData\tLast report\tLevel\n\
                         n1\t18446744073709551615\t10.0.0.1:2222\tleader\tyes\t120 ms\t3\n\
                         n2\t7\tnone\tnone (leaving)\twitness\t61 s\t3\n";

@@ -126,11 +126,7 @@ impl ProcedureCommand {
 
 /// Reads the procedures from a node that is in contact with the Raft leader.
 pub(super) async fn fetch(cluster: &mut Cluster) -> Result<Procedures, CliError> {
-    let answer = cluster.get("/procedures").await?;
-    serde_json::from_value(answer.document).map_err(|_| CliError::Answer {
-        url: answer.url,
-        what: "a list of procedures",
-    })
+    cluster.get("/procedures").await?.parse("a list of procedures")
 }
 
 /// Sends a request. Returns the id of the procedure that it has started or changed, and the revision that shows that.

@@ -2,9 +2,10 @@
 
 use super::restart::answered;
 use crate::api::object;
+use crate::api::responses::ExplainDocument;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::document::{array, text};
+use crate::cli::document::text;
 use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
@@ -185,8 +186,7 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
 /// The node's description of the copy's progress.
 async fn activity(cluster: &Cluster, member: &Member) -> Option<String> {
     let document = cluster.get_from(member, "/explain").await.ok()?;
-    let own = array(&document, "members")
-        .iter()
-        .find(|one| text(one, "name") == member.name)?;
-    Some(text(own, "activity").to_owned()).filter(|activity| !activity.is_empty())
+    let explained: ExplainDocument = serde_json::from_value(document).ok()?;
+    let own = explained.member(&member.name)?;
+    own.activity.clone().filter(|activity| !activity.is_empty())
 }

@@ -382,11 +382,7 @@ async fn repeat<T>(
 }
 
 async fn status(cluster: &mut Cluster) -> Result<SiteStatus, CliError> {
-    let answer = cluster.get("/site").await?;
-    serde_json::from_value(answer.document).map_err(|_| CliError::Answer {
-        url: answer.url,
-        what: "the status of the site",
-    })
+    cluster.get("/site").await?.parse("the status of the site")
 }
 
 async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<String, CliError> {

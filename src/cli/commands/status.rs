@@ -1,8 +1,8 @@
 //! `status`: the result of the health model on one screen, with the exit code of a Nagios plugin.
 
+use crate::api::responses::ExplainDocument;
 use crate::cli::args::watch::WatchOptions;
 use crate::cli::client::Client;
-use crate::cli::document::{array, text};
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
 use crate::cli::{Console, Target};
@@ -80,12 +80,9 @@ impl Status {
                 "the responding nodes belong to cluster {scope}, not {wanted}"
             )));
         }
-        let members = client.get("/explain").await?.document;
+        let explained: ExplainDocument = client.get("/explain").await?.parse("an explanation")?;
         let mut others = JoinSet::new();
-        for url in array(&members, "members")
-            .iter()
-            .map(|member| text(member, "api_url").to_owned())
-        {
+        for url in explained.members.into_iter().map(|member| member.api_url) {
             client.add_node(&url);
             if !first.0.is_current {
                 let client = client.clone();

@@ -2,6 +2,7 @@
 
 use super::rows::{Column, Format, ResultTable};
 use super::yaml;
+use crate::api::responses::MemberStatus;
 use crate::cli::document::{array, conditions, flag, text};
 use crate::leader::title;
 use matriarch_core::cluster::{Code, Condition};
@@ -19,7 +20,7 @@ pub(crate) struct Members<'a> {
     /// The `/cluster` document; null if no such cluster answers.
     pub(crate) cluster: &'a Value,
     /// The members of `/explain`, from which witnesses are taken.
-    pub(crate) witnesses: &'a [Value],
+    pub(crate) witnesses: &'a [MemberStatus],
 }
 
 /// Columns that are left out while they are empty.
@@ -76,7 +77,7 @@ impl Members<'_> {
         rows.extend(
             self.witnesses
                 .iter()
-                .filter(|m| flag(m, "witness"))
+                .filter(|m| m.witness)
                 .map(|m| self.witness(m)),
         );
         let mut columns = columns();
@@ -126,14 +127,10 @@ impl Members<'_> {
         ]
     }
 
-    fn witness(&self, member: &Value) -> Vec<Value> {
+    fn witness(&self, member: &MemberStatus) -> Vec<Value> {
         let mut row = vec![Value::from(""); columns().len() + OPTIONAL.len()];
-        let state = if flag(member, "present") {
-            "voting"
-        } else {
-            "unreachable"
-        };
-        let known = [self.name, text(member, "name"), "", "Witness", state];
+        let state = if member.present { "voting" } else { "unreachable" };
+        let known = [self.name, member.name.as_str(), "", "Witness", state];
         for (cell, value) in row.iter_mut().zip(known) {
             *cell = value.into();
         }
