@@ -11,6 +11,7 @@ use super::state::{KeyedCounterGuard, ProxyState};
 use super::stream::Stream;
 use super::superuser::RoleRecord;
 use matriarch_base::clock;
+use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{Endpoint, Epoch, Moment};
 use matriarch_watch::{Awaited, Latest};
 use std::io;
@@ -23,9 +24,8 @@ use tokio::sync::watch;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A server that accepts the connection but does not answer within this time is considered hung.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first and the longest pause between attempts if no server is usable and the routes do not change. It doubles each time.
-const PAUSE_MS: u64 = 20;
-const LONGEST_PAUSE_MS: u64 = 320;
+/// The pause between attempts if no server is usable and the routes do not change.
+const RETRY: Backoff = Backoff::new(20, 320);
 /// The maximum length of a server's initial error, in bytes.
 const ERROR_BYTES: usize = 8_192;
 /// SQLSTATE `cannot_connect_now`: the server is starting up, shutting down or in recovery.
@@ -102,7 +102,7 @@ impl ServerSearch<'_> {
     pub(crate) async fn run(&mut self, packet: &[u8]) -> Result<LoginConnection, Option<Refusal>> {
         let mut routes = self.proxy.routes.subscribe();
         let mut tried = Vec::new();
-        let mut pause_ms = PAUSE_MS;
+        let mut pause_ms = RETRY.first_ms;
         loop {
             let now = routes.latest_and_update();
             let candidate = choose(&now, self.options, self.port, &tried, |server| {
@@ -138,7 +138,7 @@ impl ServerSearch<'_> {
                 tried.clear();
                 let again = candidate.map(|_| pause_ms);
                 self.wait(&mut routes, again.unwrap_or(left).min(left)).await?;
-                pause_ms = (2 * pause_ms).min(LONGEST_PAUSE_MS);
+                pause_ms = RETRY.next_ms(pause_ms);
             }
         }
     }
