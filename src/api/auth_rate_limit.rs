@@ -88,7 +88,8 @@ mod tests {
     fn after_a_wrong_password_there_is_one_check_a_second() {
         let throttle = PasswordThrottle::default();
         let address: IpAddr = "2001:db8::7".parse().unwrap();
-        let (same, other) = ("2001:db8::8".parse().unwrap(), "192.0.2.1".parse().unwrap());
+        let same = "2001:db8::8".parse().unwrap();
+        let other = "192.0.2.1".parse().unwrap();
         let now = clock::now();
         assert_eq!(throttle.reserve(network(address), now), Some(0));
         throttle.reject(network(address), now);

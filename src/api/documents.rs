@@ -283,7 +283,8 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
 
 fn cluster_member(member: &Member, report: &Report, role: &str, primary: Option<Lsn>) -> Option<Value> {
     let is_leader = matches!(role, "leader" | "standby_leader");
-    let (endpoint, postgres) = (member.info.postgres.as_ref()?, report.postgres.as_ref()?);
+    let endpoint = member.info.postgres.as_ref()?;
+    let postgres = report.postgres.as_ref()?;
     let running = postgres.state == PostgresState::Running;
     let replication = postgres
         .replication_state

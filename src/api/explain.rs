@@ -19,7 +19,9 @@ const EVENTS: usize = 20;
 
 /// The document of `GET /explain`.
 pub fn explain_document(facts: &Facts, now: Moment) -> String {
-    let (state, raft, view) = (&facts.state, &facts.raft, View { facts, now });
+    let state = &facts.state;
+    let raft = &facts.raft;
+    let view = View { facts, now };
     let held = facts.has_lease(now);
     let members = state
         .members

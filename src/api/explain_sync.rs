@@ -6,7 +6,8 @@ use matriarch_core::cluster::{FAILED_MS, Incarnation, MemberName, PostgresState,
 
 /// The document's `sync`; `None` if commits do not wait for standbys and never did.
 pub(super) fn sync(view: &View<'_>) -> Option<SyncStatus> {
-    let (settings, sync) = (&view.facts.settings, &view.facts.state.sync);
+    let settings = &view.facts.settings;
+    let sync = &view.facts.state.sync;
     let mode = match settings.synchronous_mode {
         SyncMode::Off if !sync.is_on() => return None,
         SyncMode::Off => "off",

@@ -320,7 +320,9 @@ fn missing_positions_and_lag_are_reported_as_unknown() {
         .as_mut()
         .unwrap();
     starting.state = PostgresState::Starting;
-    (starting.received, starting.replayed, starting.timeline) = (None, None, None);
+    starting.received = None;
+    starting.replayed = None;
+    starting.timeline = None;
     let document = body("/cluster", &facts);
     let member = &document["members"][1];
     assert_eq!(
@@ -377,10 +379,8 @@ fn a_pending_restart_includes_its_reason() {
         .pending_restart
         .push(("max_connections".into(), "100".into(), "101".into()));
     let expected = r#""pending_restart": true, "pending_restart_reason": {"max_connections": {"old_value": "100", "new_value": "101"}}, "#;
-    let (status, cluster) = (
-        ask("GET", "/patroni", Some(&facts)).body,
-        ask("GET", "/cluster", Some(&facts)).body,
-    );
+    let status = ask("GET", "/patroni", Some(&facts)).body;
+    let cluster = ask("GET", "/cluster", Some(&facts)).body;
     assert!(status.contains(&format!("{expected}\"patroni\"")), "{status}");
     assert!(cluster.contains(&format!("{expected}\"tags\"")), "{cluster}");
 }

@@ -64,7 +64,8 @@ pub(super) async fn bind(listen: &str) -> Result<Vec<TcpListener>, ApiError> {
         .collect();
     found.sort_unstable();
     found.dedup();
-    let (mut listeners, mut missing) = (Vec::new(), None);
+    let mut listeners = Vec::new();
+    let mut missing = None;
     for address in found {
         match TcpListener::bind(address).await {
             Ok(listener) => listeners.push(listener),
@@ -156,7 +157,8 @@ impl AcceptLoop {
             };
             match accepted {
                 Ok(connection) => {
-                    let (router, settings) = (self.router.clone(), self.settings.latest());
+                    let router = self.router.clone();
+                    let settings = self.settings.latest();
                     let phase = Arc::new(watch::channel(ConnectionPhase::Request).0);
                     let slot = self.connections.register(phase.clone());
                     open.spawn(async move {

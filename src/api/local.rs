@@ -39,12 +39,13 @@ impl LocalSocket {
     pub(super) async fn accept(&self) -> io::Result<(UnixStream, u32)> {
         let (stream, _) = self.listener.accept().await?;
         let uid = stream.peer_cred()?.uid();
-        match is_ours(uid) {
-            true => Ok((stream, uid)),
-            false => Err(io::Error::new(
+        if is_ours(uid) {
+            Ok((stream, uid))
+        } else {
+            Err(io::Error::new(
                 ErrorKind::PermissionDenied,
                 format!("uid {uid} is not permitted to use the Unix socket"),
-            )),
+            ))
         }
     }
 }

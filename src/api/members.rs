@@ -52,7 +52,8 @@ fn row(facts: &Facts, member: &Member, now: Moment) -> RaftMember {
 
 /// The member's role in Raft.
 fn vote(facts: &Facts, member: &Member) -> &'static str {
-    let (raft, id) = (&facts.raft, member.info.raft_id);
+    let raft = &facts.raft;
+    let id = member.info.raft_id;
     let leads = raft.leader.as_ref() == Some(&member.info.name);
     match (raft.voter_ids.contains(&id), raft.learner_ids.contains(&id)) {
         (true, _) if leads => "leader",

@@ -63,7 +63,8 @@ pub fn metrics_text(facts: &Facts, now: Moment, refused: Refused) -> String {
 fn postgres_metrics(out: &mut MetricsWriter, facts: &Facts, postgres: &PostgresReport, now: Moment) {
     let view = View { facts, now };
     let running = postgres.state == PostgresState::Running;
-    let (primary, replica) = (view.runs_as(Role::Primary), view.runs_as(Role::Replica));
+    let primary = view.runs_as(Role::Primary);
+    let replica = view.runs_as(Role::Replica);
     let lsn_if = |is: bool, lsn: Option<Lsn>| lsn.filter(|_| is).map_or(0, |lsn| lsn.0);
     let started = seconds(postgres.postmaster_start_time.as_deref().filter(|_| running));
     let replayed_at = seconds(postgres.replayed_timestamp.as_deref().filter(|_| replica));

@@ -286,7 +286,8 @@ fn links_between_documents_resolve() {
 fn the_dashboard_uses_only_existing_metrics() {
     let dashboard: Value = serde_json::from_str(&read("configs/grafana-dashboard.json")).unwrap();
     let known = known();
-    let (mut panels, mut ids) = (0, BTreeSet::new());
+    let mut panels = 0;
+    let mut ids = BTreeSet::new();
     for panel in dashboard["panels"].as_array().unwrap() {
         assert!(ids.insert(panel["id"].as_u64().unwrap()), "{panel}");
         let place = &panel["gridPos"];

@@ -12,7 +12,8 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// Whether the request comes from a page of another site.
 pub(super) fn is_cross_site(headers: &HeaderMap, is_ours: impl Fn(&str) -> bool) -> bool {
     let word = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let (origin, site) = (word(&header::ORIGIN), word(&FETCH_SITE));
+    let origin = word(&header::ORIGIN);
+    let site = word(&FETCH_SITE);
     if origin.is_none() && site.is_none() {
         return false;
     }

@@ -144,7 +144,8 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             Ok(Cluster(ClusterRequest::Add { member }))
         }),
         ("DELETE", "members") => (Required, |body| {
-            let (member, force) = (member_name(body)?, is_true(body, "force"));
+            let member = member_name(body)?;
+            let force = is_true(body, "force");
             Ok(Cluster(ClusterRequest::Remove {
                 member,
                 force,
@@ -164,7 +165,8 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         ("POST", "backup") => (Optional, backup),
         ("POST", "restore") => (Required, restore),
         ("POST", "rolling-restart") => (Optional, |body| {
-            let (members, mut request) = (strings(body, "members")?, body.clone());
+            let members = strings(body, "members")?;
+            let mut request = body.clone();
             if request.remove("members").is_some() && members.is_empty() {
                 return Err(refusal!(
                     Invalid,
@@ -399,7 +401,8 @@ fn is_true(body: &Object, key: &str) -> bool {
 fn target_member(path: &str) -> Option<(&str, &str)> {
     let mut parts = path.trim_start_matches('/').split('/');
     let members = parts.next()? == "members";
-    let (name, verb) = (parts.next()?, parts.next()?);
+    let name = parts.next()?;
+    let verb = parts.next()?;
     (members && !name.is_empty()).then_some((name, verb))
 }
 

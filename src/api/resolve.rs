@@ -25,7 +25,8 @@ pub(super) async fn refresh_addresses(
     facts: watch::Receiver<Option<Arc<Facts>>>,
     resolved: watch::Sender<Arc<Resolved>>,
 ) {
-    let (mut known, mut checks) = (BTreeSet::new(), 0);
+    let mut known = BTreeSet::new();
+    let mut checks = 0;
     loop {
         let access = settings.latest_and_update().access.clone();
         let wanted = access.names(&member_hosts(facts.latest().as_deref()));
@@ -33,7 +34,8 @@ pub(super) async fn refresh_addresses(
             let old = resolved.latest();
             let found = look_up(&wanted, &old).await;
             resolved.send_replace(Arc::new(found));
-            (known, checks) = (wanted, 0);
+            known = wanted;
+            checks = 0;
         }
         checks += 1;
         if access.has_names() {

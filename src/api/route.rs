@@ -42,7 +42,8 @@ pub struct Identity {
 
 /// The answer of the endpoint that the first segment of the path selects; `None` for a health probe.
 fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
-    let (now, ok) = (request.now, |body| Reply::json(StatusCode::OK, body));
+    let now = request.now;
+    let ok = |body| Reply::json(StatusCode::OK, body);
     Some(match segment(request.path) {
         "patroni" => ok(status_document(facts, now)),
         "cluster" => ok(cluster_document(facts, now)),

@@ -122,9 +122,10 @@ impl Client {
         let user = authorization.and_then(|value| username(value.to_str().ok()?));
         let subject = self.certificate.as_deref().map(str::to_owned);
         let who: Vec<String> = [user, subject].into_iter().flatten().collect();
-        match who.is_empty() {
-            true => self.place(),
-            false => format!("{} at {}", who.join(", "), self.place()),
+        if who.is_empty() {
+            self.place()
+        } else {
+            format!("{} at {}", who.join(", "), self.place())
         }
     }
 }
@@ -275,7 +276,8 @@ impl ApiServer {
         }
         // Stops the previous accept loops; the new ones have a channel of their own.
         self.moved.send_replace(true);
-        (self.moved, self.port) = (moved, free);
+        self.moved = moved;
+        self.port = free;
     }
 
     /// Serves the unix socket, which stays open until the API stops, whatever becomes of `restapi.listen`.
@@ -326,7 +328,8 @@ impl ApiServer {
             tracing::info!("restapi.listen: the REST API is now listening on {}", self.listen);
         }
         let serial = |settings: &ConnectionSettings| settings.tls.as_ref().map(|tls| tls.serial.clone());
-        let (old, new) = (serial(&self.settings.latest()), serial(&settings));
+        let old = serial(&self.settings.latest());
+        let new = serial(&settings);
         if let Some(new) = new.filter(|new| Some(new) != old.as_ref()) {
             tracing::info!("restapi.certfile: now using the certificate with serial number {new}");
         }

@@ -479,10 +479,8 @@ async fn only_a_client_that_may_change_the_configuration_reads_it_unmasked() {
         login: Some(login("old")),
         ..Trust::default()
     };
-    let (url, get) = (
-        format!("http://{}", server.address),
-        ApiRequest::get("/config").within(DEADLINE),
-    );
+    let url = format!("http://{}", server.address);
+    let get = ApiRequest::get("/config").within(DEADLINE);
     assert!(
         rest_client::exchange(&url, &get, &trust)
             .await

@@ -114,7 +114,8 @@ impl EventStreams {
                 .into_response();
         };
         let (events, mut queue) = mpsc::channel(1);
-        let (facts, identity) = (self.facts.clone(), self.identity.clone());
+        let facts = self.facts.clone();
+        let identity = self.identity.clone();
         let mut stopped = self.stopped.clone();
         phase.send_replace(ConnectionPhase::Streaming);
         tokio::spawn(async move {

@@ -169,11 +169,13 @@ fn serial_of(stream: &TlsStream<TcpStream>) -> String {
 
 #[tokio::test]
 async fn verify_client_determines_which_requests_need_a_certificate() {
-    let (ours, strangers) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let strangers = Authority::new();
     ours.certify("server.pem", 1);
     ours.certify("client.pem", 2);
     strangers.certify("client.pem", 3);
-    let (known, unknown) = (ours.path("client.pem"), strangers.path("client.pem"));
+    let known = ours.path("client.pem");
+    let unknown = strangers.path("client.pem");
 
     let server = ours.open(VerifyClient::Optional).await;
     let exchange = |who, head| ours.exchange(&server, who, head);
@@ -275,8 +277,10 @@ fn only(suite: u16) -> CryptoProvider {
 
 #[tokio::test]
 async fn only_configured_cipher_suites_are_negotiated_in_the_configured_order() {
-    let (aes_256, aes_128) = (0xc02c, 0xc02b);
-    let (new_aes_256, new_aes_128) = (0x1302, 0x1301);
+    let aes_256 = 0xc02c;
+    let aes_128 = 0xc02b;
+    let new_aes_256 = 0x1302;
+    let new_aes_128 = 0x1301;
     let ours = Authority::new();
     ours.certify("server.pem", 1);
     let options = |ciphers: &[u16]| {

@@ -70,15 +70,17 @@ impl Reply {
 
     /// The outcome of an order.
     pub fn done(done: RequestResult) -> Self {
-        match done.json {
-            true => Self::json(status_of(&done), spaced(done.text)),
-            false => Self::message(status_of(&done), &done.text),
+        if done.json {
+            Self::json(status_of(&done), spaced(done.text))
+        } else {
+            Self::message(status_of(&done), &done.text)
         }
     }
 
     /// An HTML error page, for people who use a browser; programs read the status.
     pub fn error(status: StatusCode, message: &str) -> Self {
-        let (message, code) = (escaped(message), status.as_u16());
+        let message = escaped(message);
+        let code = status.as_u16();
         let body = format!(
             "<!DOCTYPE html>\n<html lang=\"en\">\n<head><meta charset=\"utf-8\"><title>Error response</title></head>\n\
              <body>\n<h1>Error response</h1>\n<p>Error code: {code}</p>\n<p>Message: {message}.</p>\n</body>\n</html>\n"

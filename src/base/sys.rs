@@ -625,7 +625,8 @@ pub fn send_frame(interface: u32, frame: &[u8]) -> io::Result<()> {
 /// How many retransmissions or probes in a row the peer of a TCP socket has not acknowledged; zero if that cannot be read.
 pub fn unanswered_packets(socket: BorrowedFd<'_>) -> u8 {
     // The first four fields of `struct tcp_info`.
-    let (mut info, mut length) = ([0_u8; 4], 4);
+    let mut info = [0_u8; 4];
+    let mut length = 4;
     // SAFETY: the kernel writes at most `length` bytes to `info`.
     unsafe {
         libc::getsockopt(

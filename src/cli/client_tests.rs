@@ -54,7 +54,8 @@ fn client(urls: Vec<String>, trust: Trust) -> Client {
 /// A self-signed certificate for 127.0.0.1 with its key.
 fn certificate(dir: &Path) -> TlsOptions {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    let (certfile, keyfile) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let certfile = dir.join("cert.pem");
+    let keyfile = dir.join("key.pem");
     std::fs::write(&certfile, made.cert.pem()).unwrap();
     std::fs::write(&keyfile, made.signing_key.serialize_pem()).unwrap();
     TlsOptions {
@@ -70,7 +71,8 @@ fn certificate(dir: &Path) -> TlsOptions {
 
 #[tokio::test]
 async fn the_first_responding_node_is_reused() {
-    let (starting, good) = (server(None, false).await, server(None, true).await);
+    let starting = server(None, false).await;
+    let good = server(None, true).await;
     // A port that was free a moment ago refuses connections; no other program uses this loopback address.
     let gone = TcpListener::bind("127.9.8.7:0").await.unwrap();
     let refusing = format!("http://{}", gone.local_addr().unwrap());
@@ -254,7 +256,8 @@ async fn errors_name_the_unusable_tls_file() {
         "{error}"
     );
     tls = certificate(dir.path());
-    (tls.verify_client, tls.cafile) = (VerifyClient::Required, None);
+    tls.verify_client = VerifyClient::Required;
+    tls.cafile = None;
     let error = serve(
         options(Some(tls)),
         seen,

@@ -98,11 +98,12 @@ impl Cluster {
 
     /// Must be checked before the document is taken as proof that there is nothing to do.
     pub(super) fn require_current(&self) -> Result<(), CliError> {
-        match self.is_stale {
-            true => Err(refused!(
+        if self.is_stale {
+            Err(refused!(
                 "the current state of the cluster is unknown; nothing was changed. Hint: check `matriarch status`, and try again"
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -248,7 +249,8 @@ async fn members_document(client: &mut Client) -> Result<(Value, bool), CliError
     let others = ["members", "unreachable"].map(|list| array(&answer.document, list));
     let mut requests = JoinSet::new();
     for member in others.into_iter().flatten() {
-        let (client, url) = (client.clone(), text(member, "api_url").to_owned());
+        let client = client.clone();
+        let url = text(member, "api_url").to_owned();
         requests.spawn(async move { client.get_from(&url, "/cluster").await });
     }
     while let Some(result) = requests.join_next().await {

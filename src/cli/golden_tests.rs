@@ -24,7 +24,8 @@ fn explanation(facts: &Facts) -> ExplainDocument {
 const ID: Option<&str> = Some("7710449293417045261");
 
 fn list(facts: &Facts, extended: bool, format: Format) -> String {
-    let (cluster, explained) = (json(&cluster_document(facts, NOW)), explanation(facts));
+    let cluster = json(&cluster_document(facts, NOW));
+    let explained = explanation(facts);
     let witnesses = if extended {
         explained.members.as_slice()
     } else {
@@ -128,7 +129,8 @@ fn list_with_a_common_port_and_no_tags_prints_one_line_per_member() {
         .postgres
         .as_mut()
         .unwrap();
-    (silent.received, silent.replayed) = (None, None);
+    silent.received = None;
+    silent.replayed = None;
     recorded(
         "src/cli/testdata/list_plain.txt",
         &list(&facts, false, Format::Pretty),
@@ -229,9 +231,11 @@ fn explanations() {
     );
 
     let mut lost = facts(2);
-    (lost.standing, lost.raft.leader) = (None, None);
+    lost.standing = None;
+    lost.raft.leader = None;
     let state = Arc::make_mut(&mut lost.state);
-    (state.ttl_ms, state.wait_ttl_ms) = (2_500, 30_000);
+    state.ttl_ms = 2_500;
+    state.wait_ttl_ms = 30_000;
     state.members.get_mut(&name(1)).unwrap().fitness = matriarch_core::cluster::Fitness::Unfit(
         "it has not caught up with the primary since it joined or was reinitialized".into(),
     );
@@ -245,7 +249,8 @@ fn explanations() {
 
     let mut empty = facts(0);
     let state = Arc::make_mut(&mut empty.state);
-    (state.primacy, state.system_id) = (Primacy::default(), None);
+    state.primacy = Primacy::default();
+    state.system_id = None;
     state.events.clear();
     postgres(&mut empty).role = Role::Uninitialized;
     recorded("src/cli/testdata/explain_empty.txt", &explained(&empty, None));

@@ -264,10 +264,8 @@ fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
             return u8::try_from(usage.exit_code()).unwrap_or(USAGE);
         }
     };
-    let (is_daemon, started) = (
-        matches!(cli.command, Command::Run(_)),
-        matriarch_base::clock::now(),
-    );
+    let is_daemon = matches!(cli.command, Command::Run(_));
+    let started = matriarch_base::clock::now();
     match cli.command.execute(&cli.target, console) {
         Ok(code) => code,
         Err(CliError::OutputClosed) => 0,

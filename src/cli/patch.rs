@@ -147,7 +147,8 @@ mod tests {
             (json!({"a": 21}), json!({"a": 20}), true),
             (json!({"a": 1}), json!({"a": {"b": 1}}), true),
         ] {
-            let (old, new) = (map(old), map(new));
+            let old = map(old);
+            let new = map(new);
             let merged = merged(&old, &difference(&old, &new)).unwrap();
             assert_eq!(merged == new, says, "{old:?} {new:?}");
         }

@@ -71,7 +71,9 @@ impl TestCluster {
             .into_iter()
             .enumerate()
             .map(|(node, listener)| {
-                let (responses, urls, stop) = (Arc::clone(&responses), urls.clone(), Arc::clone(&stop));
+                let responses = Arc::clone(&responses);
+                let urls = urls.clone();
+                let stop = Arc::clone(&stop);
                 std::thread::spawn(move || {
                     for stream in listener.incoming() {
                         if stop.load(Ordering::SeqCst) {

@@ -32,7 +32,8 @@ fn cluster() -> Value {
             "tags": tags,
         });
         if node == 0 {
-            (member["role"], member["state"]) = ("leader".into(), "running".into());
+            member["role"] = "leader".into();
+            member["state"] = "running".into();
         }
         member
     };
@@ -70,7 +71,8 @@ fn handed_over(lsn: &str) -> Value {
     let mut cluster = cluster();
     for (node, role, state) in [(0, "replica", "streaming"), (1, "leader", "running")] {
         let member = &mut cluster["members"][node];
-        (member["role"], member["state"]) = (role.into(), state.into());
+        member["role"] = role.into();
+        member["state"] = state.into();
     }
     at(&mut cluster, lsn, 2);
     cluster

@@ -463,7 +463,9 @@ async fn live(
     };
     let (shut, is_shut) = watch::channel(false);
     let address = config.vip.clone().map(|vip| {
-        let (role, held_lease, vip_lease) = (vip.role, held_lease.clone(), vip_lease.clone());
+        let role = vip.role;
+        let held_lease = held_lease.clone();
+        let vip_lease = vip_lease.clone();
         let until = move || match role {
             vip::VipRole::Primary => held_lease.seen().until,
             vip::VipRole::Proxy => vip_lease.until(),

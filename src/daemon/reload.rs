@@ -26,7 +26,8 @@ impl Reload {
 
     /// Reconfigures each component; one that fails keeps its configuration, and the log says why.
     async fn change(&self, config: &Config) {
-        let (journal, log) = (self.journal.clone(), config.log.clone());
+        let journal = self.journal.clone();
+        let log = config.log.clone();
         match tokio::task::spawn_blocking(move || journal.reload(&log)).await {
             Ok(Err(why)) => tracing::error!("could not reload the logging configuration: {why}"),
             _ => tracing::debug!("reopened the log"),

@@ -149,7 +149,8 @@ impl GuardLoop {
 
     /// The daemon reports a fence itself if it can; otherwise the messenger does.
     fn notify_peers(&mut self, now: Moment) {
-        let (page, connected) = (&self.page, self.daemon.is_some());
+        let page = &self.page;
+        let connected = self.daemon.is_some();
         let knows = |epoch| page.has_released(epoch);
         let near = page.position();
         self.fence_notifier
@@ -230,7 +231,8 @@ impl GuardLoop {
         if ppoll(&mut report, Some(TimeSpec::from(Duration::ZERO)), None) != Ok(1) {
             return;
         }
-        let (id, pid) = (launching.id, launching.launched.pid);
+        let id = launching.id;
+        let pid = launching.launched.pid;
         let result = match launching.launched.failure(&launching.program) {
             Some(failure) => {
                 let (exits, last_exit) = launching.exits_before;

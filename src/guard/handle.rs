@@ -221,7 +221,8 @@ fn may_enter(home: Option<&OsStr>) -> bool {
 /// Looks up the user's groups and home directory in the daemon: name services may wait for a network, which the guard must
 /// never do.
 fn prepare_launch(mut spec: StartSpec, home: Option<&OsStr>) -> Result<Launch, GuardError> {
-    let (user, env) = (spec.user, &mut spec.env);
+    let user = spec.user;
+    let env = &mut spec.env;
     let uid = user.map_or_else(Uid::effective, |(uid, _)| Uid::from_raw(uid));
     let account = User::from_uid(uid).ok().flatten();
     if let Some(account) = &account

@@ -95,7 +95,8 @@ impl Link {
     /// Forwards requests and events until the connection breaks.
     async fn serve(&mut self, mut line: Channel) -> EndReason {
         let mut open: HashMap<u64, oneshot::Sender<Result<i32, GuardError>>> = HashMap::new();
-        let (mut last, mut quitting) = (0, None);
+        let mut last = 0;
+        let mut quitting = None;
         loop {
             tokio::select! {
                 call = self.calls.recv() => {

@@ -45,7 +45,8 @@ struct Options {
 
 impl Options {
     fn parse(mut args: impl Iterator<Item = OsString>) -> Option<Self> {
-        let (mut dir, mut data_dir) = (None, None);
+        let mut dir = None;
+        let mut data_dir = None;
         while let Some(name) = args.next() {
             let place = std::path::absolute(args.next()?).ok()?;
             match name.to_str()? {

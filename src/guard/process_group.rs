@@ -140,7 +140,8 @@ impl ProcessGroup {
     }
 
     fn postmaster_ended(&mut self, status: Option<i32>, now: Moment) {
-        (self.postmaster, self.is_exiting) = (None, false);
+        self.postmaster = None;
+        self.is_exiting = false;
         self.exits += 1;
         self.last_exit = status;
         if !self.released {
@@ -189,7 +190,8 @@ impl ProcessGroup {
     /// Ignores a child whose exec failed and restores the exit counters; a sweep removes it, reaped or not.
     pub(super) fn forget_child(&mut self, pid: i32, exits: u64, last_exit: Option<i32>, now: Moment) {
         self.postmaster = self.postmaster.filter(|postmaster| *postmaster != pid);
-        (self.exits, self.last_exit) = (exits, last_exit);
+        self.exits = exits;
+        self.last_exit = last_exit;
         self.end_all(now);
     }
 
@@ -265,7 +267,8 @@ impl ProcessGroup {
         sweep.kills = sweep
             .kills
             .saturating_add((signal == Signal::SIGKILL && found.is_ok()).into());
-        (sweep.next_scan, sweep.found) = (sweep.next_round(now, count), sweep.found.max(count));
+        sweep.next_scan = sweep.next_round(now, count);
+        sweep.found = sweep.found.max(count);
         self.sweep = Some(sweep);
         self.reap(now);
         let none = matches!(found, Ok(0)) && self.postmaster.is_none() && !self.filter.own_children;
@@ -337,7 +340,8 @@ impl ProcessGroup {
         let program = plan.spec.program.display();
         let failed = |error| Refusal::Failed(format!("could not start {program}: {error}"));
         let launched = launch(plan, inherited).map_err(failed)?;
-        (self.postmaster, self.is_exiting) = (Some(launched.pid), false);
+        self.postmaster = Some(launched.pid);
+        self.is_exiting = false;
         self.adopted = None;
         self.filter.own_children = true;
         self.clean = false;

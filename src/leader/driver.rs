@@ -53,7 +53,8 @@ pub async fn run(
             node: lead.node,
         });
         reports.note_lead(vote, clock::now());
-        let (now, rules) = (state.latest(), settings.latest());
+        let now = state.latest();
+        let rules = settings.latest();
         let voters: Vec<u64> = raft.voters.iter().map(|voter| voter.id).collect();
         if let Some(leader) = &raft.leader
             && reports.leader_successor(&now, leader.id, &voters, clock::now()) == Some(raft.id)

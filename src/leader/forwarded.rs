@@ -73,7 +73,8 @@ impl ForwardedRequests {
         }
         let (sender, done) = watch::channel(None);
         open.insert(errand.ticket, done.clone());
-        let (node, all) = (self.node.clone(), self.open.clone());
+        let node = self.node.clone();
+        let all = self.open.clone();
         tokio::spawn(async move {
             // Pieces of files would fill the memory, and can be asked for again.
             let is_kept = !matches!(errand.order, NodeRequest::ReadDifference { .. });
@@ -142,9 +143,10 @@ impl ClusterRequests {
                 }
             };
             if clock::now().since(heard) > SILENCE_MS {
-                let (status, known) = match begins {
-                    true => (ResultCode::Unavailable, "the request was not executed"),
-                    false => (ResultCode::Unknown, "the outcome of the request is unknown"),
+                let (status, known) = if begins {
+                    (ResultCode::Unavailable, "the request was not executed")
+                } else {
+                    (ResultCode::Unknown, "the outcome of the request is unknown")
                 };
                 return RequestResult::text(status, format!("{member} is unreachable, and {known}: {why}"));
             }

@@ -67,7 +67,8 @@ pub async fn see_off(group: Group, mut states: watch::Receiver<Arc<State>>) {
 
 async fn remove_voter(group: &Group, gone: &Peer) {
     let status = group.status().latest();
-    let (id, leads) = (gone.id, gone.id == status.id);
+    let id = gone.id;
+    let leads = gone.id == status.id;
     let name = format!("the node at {}", gone.addr);
     let done = if leads {
         match successor(&status) {

@@ -41,9 +41,10 @@ impl NodeRequests {
         if self.0.try_send(PendingRequest { order, answer }).is_err() {
             return refusal!(Unavailable, "this node is busy or stopping. Hint: try again").into();
         }
-        let said = match is_long {
-            true => Ok(answered.await),
-            false => tokio::time::timeout(ANSWERED, answered).await,
+        let said = if is_long {
+            Ok(answered.await)
+        } else {
+            tokio::time::timeout(ANSWERED, answered).await
         };
         let said = said.ok().and_then(Result::ok);
         let silent = "this node did not respond; the outcome of the request is unknown";

@@ -97,7 +97,8 @@ impl PeerService {
             _ => None,
         };
         let could_bear = report.vip_status != VipStatus::No;
-        let (sent_at, member) = (report.sent_at, report.member().clone());
+        let sent_at = report.sent_at;
+        let member = report.member().clone();
         // Several reports of a member may be on their way at once, and arrive out of order.
         let opens = !self.reports.knows_later(&report) && self.note_gate(&report, &state, at);
         let duplicate_of = self.reports.hear(report, &state, &settings, at);
@@ -107,15 +108,17 @@ impl PeerService {
         if group.status().latest().lead.is_none() {
             return PeerReply::NotLeader;
         }
-        let (mut grant, mut vip_ms) = (None, None);
+        let mut grant = None;
+        let mut vip_ms = None;
         if duplicate_of.is_none() && (asks.is_some() || could_bear) {
             // Clients wait for the gate and for a first lease, so these are confirmed at once. Renewals are requested
             // long before the lease expires and are confirmed with the next regular heartbeat, sent after the report
             // arrived.
             let waits = asks.is_some_and(|epoch| !opens && self.reports.lasts(epoch, &state, clock::now()));
-            let confirmed = match waits {
-                true => group.confirm_by_heartbeat().await,
-                false => group.confirm().await,
+            let confirmed = if waits {
+                group.confirm_by_heartbeat().await
+            } else {
+                group.confirm().await
             };
             if confirmed.is_err() {
                 return PeerReply::NotLeader;

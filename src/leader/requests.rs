@@ -271,7 +271,8 @@ impl ClusterRequests {
             settings,
             partners: &partners,
         };
-        let (now, wall_ms) = (clock::now(), clock::wall_ms());
+        let now = clock::now();
+        let wall_ms = clock::wall_ms();
         let with_reports = |decide: &dyn Fn(&View<'_>) -> Result<Decision, Refusal>| {
             let decision = self.reports.look(&agreed, now, wall_ms, decide);
             decision.unwrap_or_else(|| {

@@ -33,7 +33,8 @@ pub(super) async fn run(
         console: None,
         client: None,
     };
-    let (mut failing_since, mut warnings) = (None, WarnOnce::default());
+    let mut failing_since = None;
+    let mut warnings = WarnOnce::default();
     loop {
         let begun = clock::now();
         let has_primary = current_status(&mut facts).is_some_and(|status| status.open_primary().is_some());

@@ -169,7 +169,8 @@ impl PgbouncerClient {
 
     /// Waits for running transactions to end, but only while the pause is still useful.
     async fn pause(&mut self, facts: &mut FactsReceiver, stopped: &watch::Receiver<bool>) -> io::Result<()> {
-        let (console, statements) = (self.console().await?, self.statements_for("PAUSE"));
+        let console = self.console().await?;
+        let statements = self.statements_for("PAUSE");
         let was_paused = self.state.paused_at.is_some();
         std::fs::write(&self.pause_marker, "")?;
         self.state.paused_at.get_or_insert_with(clock::now);
@@ -341,7 +342,8 @@ mod tests {
         let next_command = state.next_command(&status(serving, switchover), true, now);
         match &next_command {
             Some(Command::Pause(asked)) => {
-                (state.paused_for, state.paused_at) = (Some(*asked), Some(now));
+                state.paused_for = Some(*asked);
+                state.paused_at = Some(now);
                 "pause".to_owned()
             }
             Some(Command::Resume) => {

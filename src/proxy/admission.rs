@@ -131,7 +131,8 @@ impl AccessRules {
 
     /// What `matriarch status` reports.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        let (now, mut refusals) = (clock::now(), lock(&self.refusals));
+        let now = clock::now();
+        let mut refusals = lock(&self.refusals);
         refusals.retain(|_, at| now.since(*at) < REPORTED.0);
         let mut found: Vec<_> = refusals
             .keys()

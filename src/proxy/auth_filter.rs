@@ -130,7 +130,8 @@ where
     type Future = Pin<Box<dyn Future<Output = Result<Self::Stream, T::Error>> + Send>>;
 
     fn connect(self, stream: S) -> Self::Future {
-        let (connecting, trusted) = (self.tls.connect(stream), self.trusted);
+        let connecting = self.tls.connect(stream);
+        let trusted = self.trusted;
         Box::pin(async move { Ok(AuthFilter::new(connecting.await?, trusted)) })
     }
 }
@@ -156,8 +157,10 @@ mod tests {
     fn cleartext_and_md5_authentication_requests_are_refused_unless_allowed() {
         let notice = b"N\0\0\0\x06\0\0";
         let scram = b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0";
-        let (clear, md5) = (b"R\0\0\0\x08\0\0\0\x03", b"R\0\0\0\x0c\0\0\0\x05salt");
-        let (ok, row) = (b"R\0\0\0\x08\0\0\0\0", b"R\0\0\0\x08\0\0\0\x03");
+        let clear = b"R\0\0\0\x08\0\0\0\x03";
+        let md5 = b"R\0\0\0\x0c\0\0\0\x05salt";
+        let ok = b"R\0\0\0\x08\0\0\0\0";
+        let row = b"R\0\0\0\x08\0\0\0\x03";
         assert!(
             asked(&[notice, scram, ok, row], false),
             "what comes later is data"

@@ -157,7 +157,8 @@ impl Authentication<'_> {
 
     /// The server's messages between AuthenticationOk and its first ReadyForQuery or error.
     async fn greeting(&mut self) -> Result<Vec<Vec<u8>>, Rejection> {
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         while bytes + self.connection.answer.len() <= LONGEST {
             let (is_kept, length) = match first_message(&self.connection.answer) {
                 Some((b'Z' | b'E', _)) => break,

@@ -183,7 +183,8 @@ impl Handshake {
         match self.deadline.with(self.client.proxy_header(is_balancer)).await {
             // A loopback address is that of the balancer's machine.
             Some(Some(said)) if !said.is_loopback() => {
-                (self.client.from, self.client.is_local) = (said, false)
+                self.client.from = said;
+                self.client.is_local = false;
             }
             Some(_) => {}
             None => return garbage(&self.counters),
@@ -229,7 +230,8 @@ impl Handshake {
 
     /// Encrypts the connection with the proxy's certificate. Without one, and for Kerberos, encryption is declined.
     async fn encrypt(&mut self, request: &ConnectionRequest) -> Option<()> {
-        let (tls, _handshake) = (self.proxy.tls.latest(), self.counters.handshakes.hold());
+        let tls = self.proxy.tls.latest();
+        let _handshake = self.counters.handshakes.hold();
         let negotiation = async {
             match (&tls.clients, request) {
                 (None, ConnectionRequest::DirectTls) => None,
@@ -247,7 +249,9 @@ impl Handshake {
         startup: &Startup,
         proof: Option<Proof>,
     ) -> Result<(LoginConnection, Option<Identity>, ConnectionSlots), Rejection> {
-        let (proxy, options, origin) = (&self.proxy, &self.options, self.client.origin());
+        let proxy = &self.proxy;
+        let options = &self.options;
+        let origin = self.client.origin();
         if !AccessRule::admit(
             &options.access,
             origin.address,

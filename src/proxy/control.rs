@@ -129,7 +129,8 @@ impl ControlLoop {
             return;
         }
         if self.lacks_certificate() {
-            (self.listeners, self.reported) = (Listeners::default(), None);
+            self.listeners = Listeners::default();
+            self.reported = None;
             return;
         }
         let outcome = self.listeners.open(&options, &self.workers);

@@ -134,7 +134,8 @@ impl Refusal {
             self,
             Self::Access | Self::Rejected | Self::NoEntry | Self::RuleUnusable
         ) {
-            let (host, encryption) = (origin.address, if origin.is_encrypted { "SSL" } else { "no" });
+            let host = origin.address;
+            let encryption = if origin.is_encrypted { "SSL" } else { "no" };
             message += &format!(
                 " for host \"{host}\", user \"{user}\", database \"{database}\", {encryption} encryption"
             );

@@ -116,9 +116,10 @@ impl Rule {
         let mut quoted = self.text.split('"').skip(1).step_by(2);
         let is_quoted =
             quoted.any(|text| word.starts_with(text) || word.starts_with('+') && text.starts_with('+'));
-        match as_keyword != as_name && (is_quoted || self.is_included(word)) {
-            true => Match::Unknown("a key word in quotes or in an @ file"),
-            false => as_keyword.into(),
+        if as_keyword != as_name && (is_quoted || self.is_included(word)) {
+            Match::Unknown("a key word in quotes or in an @ file")
+        } else {
+            as_keyword.into()
         }
     }
 
@@ -135,14 +136,16 @@ impl Rule {
     }
 
     fn name(&self, word: &str, name: &str) -> Match {
-        match self.has_patterns && word.starts_with('/') {
-            true => Match::Unknown("a regular expression"),
-            false => (word == name).into(),
+        if self.has_patterns && word.starts_with('/') {
+            Match::Unknown("a regular expression")
+        } else {
+            (word == name).into()
         }
     }
 
     fn address(&self, attempt: &Attempt<'_>) -> Match {
-        let (word, client) = (self.address.as_str(), attempt.address);
+        let word = self.address.as_str();
+        let client = attempt.address;
         let mut networks = attempt.networks.iter();
         let is_unlisted =
             attempt.networks.is_empty() || matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local());

@@ -54,7 +54,8 @@ impl Workers {
     pub(crate) fn start(proxy: &Arc<ProxyState>) -> io::Result<Self> {
         let start = |counters: &Arc<Counters>| {
             let (arrivals, taken) = mpsc::channel(QUEUE);
-            let (proxy, own) = (proxy.clone(), counters.clone());
+            let proxy = proxy.clone();
+            let own = counters.clone();
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;

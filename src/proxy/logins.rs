@@ -204,7 +204,8 @@ mod tests {
             acquire(at(9), true).await.is_some(),
             "this machine has places of its own"
         );
-        let (mut same, mut other) = (Box::pin(acquire(at(1), false)), Box::pin(acquire(at(2), false)));
+        let mut same = Box::pin(acquire(at(1), false));
+        let mut other = Box::pin(acquire(at(2), false));
         assert!((&mut same).now_or_never().is_none() && (&mut other).now_or_never().is_none());
         there.pop();
         let other = (&mut other).now_or_never().expect("it has the fewest").unwrap();
@@ -225,7 +226,8 @@ mod tests {
         let acquire = |last: u8| Box::pin(logins.acquire(IpAddr::from([192, 0, 2, last]), false, 1));
         let silent = acquire(1).await.unwrap();
         silent.evict_after(Some(ANSWER_MS));
-        let (mut same, mut other) = (acquire(1), acquire(2));
+        let mut same = acquire(1);
+        let mut other = acquire(2);
         assert!((&mut same).now_or_never().is_none() && (&mut other).now_or_never().is_none());
         logins.grant_slots(clock::now().plus(ANSWER_MS));
         assert!(other.now_or_never().is_some());

@@ -282,7 +282,9 @@ impl OldConnection {
         session: &mut MovingSession,
     ) -> Result<Option<MoveOutcome>, MoveError> {
         const LOST: MoveError = MoveError::Fixed(Fixed::NotExamined);
-        let (epoch, endpoint, mut routes) = (self.epoch, self.endpoint.clone(), proxy.routes.subscribe());
+        let epoch = self.epoch;
+        let endpoint = self.endpoint.clone();
+        let mut routes = proxy.routes.subscribe();
         let is_decided = |routes: &Arc<Routes>| {
             routes.epoch != epoch || routes.rw.is_some() || routes.is_leaving(&endpoint)
         };
@@ -326,7 +328,8 @@ impl OldConnection {
             database: session.identity.startup.database.clone(),
             is_old_primary: true,
         };
-        let (session, mut routes) = (&mut session.state, proxy.routes.subscribe());
+        let session = &mut session.state;
+        let mut routes = proxy.routes.subscribe();
         let effects = async {
             tokio::select! {
                 biased;

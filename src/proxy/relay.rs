@@ -130,7 +130,8 @@ impl Relay {
         let forward = self.track_server(&mut answer).ok_or(End::ProtocolViolation)?;
         answer.truncate(forward.length);
         self.withheld = !answer.is_empty();
-        (self.to_client, self.to_server) = (answer, with_insertions(&inbox, &insertions));
+        self.to_client = answer;
+        self.to_server = with_insertions(&inbox, &insertions);
         Ok(())
     }
 
@@ -218,7 +219,8 @@ impl Relay {
             Some(Suspension::Move(moving, _)) => match std::task::ready!(moving.as_mut().poll(context)) {
                 Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
                 Ok(MoveOutcome::Stay(stayed)) => {
-                    (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
+                    self.server.stream = stayed.stream;
+                    self.fixed = stayed.fixed;
                     let mut passed = stayed.passed;
                     if self.track_server(&mut passed).is_none() {
                         return Poll::Ready(Err(End::ProtocolViolation));

@@ -190,8 +190,10 @@ impl ServerSearch<'_> {
         epoch: Option<Epoch>,
         login: Login,
     ) -> Result<LoginConnection, Option<Refusal>> {
-        let (proxy, startup, origin, failed) =
-            (self.proxy, self.startup, self.client.origin(), self.no_server());
+        let proxy = self.proxy;
+        let startup = self.startup;
+        let origin = self.client.origin();
+        let failed = self.no_server();
         let attempt = async {
             let _load = proxy.loads.acquire(endpoint.clone(), 0).ok_or(failed)?;
             let (stream, evidence) = tokio::join!(

@@ -338,7 +338,8 @@ impl ProxyState {
 
     fn note_within(&self, note: String, limit: usize) {
         const INTERVAL_MS: u64 = 600_000;
-        let (mut noted, now) = (lock(&self.noted), clock::now());
+        let mut noted = lock(&self.noted);
+        let now = clock::now();
         noted.retain(|_, at| now.since(*at) < INTERVAL_MS);
         if noted.len() < limit && !noted.contains_key(&note) {
             noted.insert(note.clone(), now);

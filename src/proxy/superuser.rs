@@ -210,7 +210,8 @@ impl SuperuserConnections {
     /// What the objects of a database can leave in a session. Sessions that are moved together share one scan.
     pub(crate) async fn effects(&self, proxy: &ProxyState, scan: &Scan) -> Result<Arc<Effects>, ScanError> {
         let cell = {
-            let (mut all, now) = (lock(&self.scans), clock::now());
+            let mut all = lock(&self.scans);
+            let now = clock::now();
             all.retain(|_, (begun, _)| now.since(*begun) < SCAN_VALID_MS);
             let (_, cell) = all.entry(scan.clone()).or_insert_with(|| (now, Arc::default()));
             cell.clone()
@@ -265,7 +266,8 @@ impl SuperuserConnections {
 /// If a switchover is being prepared, does for this database what clients would otherwise wait for: scans the old primary,
 /// and connects to the next. An object that is created afterwards is found by the scan of the new primary, which alone permits a move.
 pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Option<()> {
-    let (routes, options) = (proxy.routes.latest(), proxy.options.latest());
+    let routes = proxy.routes.latest();
+    let options = proxy.options.latest();
     let key = (routes.next.clone()?, database.to_owned());
     let old = Scan {
         server: routes.rw.clone()?,
@@ -282,7 +284,8 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
         .then(|| expected.insert(key.clone(), None))?;
     let proxy = proxy.clone();
     tokio::spawn(async move {
-        let (shared, mut news) = (&proxy.superuser, proxy.routes.subscribe());
+        let shared = &proxy.superuser;
+        let mut news = proxy.routes.subscribe();
         let scan_old = async {
             // Custom parameters are read back while the connection of a scan delays the shutdown, so that scan is repeated.
             if let Ok(effects) = scan(&proxy, &old, false).await
@@ -357,9 +360,10 @@ async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result
         Ok(Err(Failure::Refused(_))) => return Err(ScanError::Rejected),
         Ok(Err(Failure::Network)) | Err(_) => return Err(ScanError::Unreachable),
     };
-    let early = match awaits_promotion {
-        true => tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await,
-        false => Ok(None),
+    let early = if awaits_promotion {
+        tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await
+    } else {
+        Ok(None)
     };
     let read = match early.map_err(|_| ScanError::Unreachable)? {
         Some(effects) => Ok(Some(effects)),

@@ -31,7 +31,8 @@ impl Users {
             return None;
         };
         if self.path.as_ref() != Some(&path) {
-            (self.path, self.stamp) = (Some(path.clone()), None);
+            self.path = Some(path.clone());
+            self.stamp = None;
         }
         let note = match self.read(&path, proxy) {
             Ok(false) => return None,

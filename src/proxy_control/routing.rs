@@ -229,7 +229,8 @@ pub(super) struct Isolation {
 impl Isolation {
     /// Whether the node has had no contact with a leader for as long as a primary runs without one, and knows no lease that lets one run.
     pub(super) fn observe(&mut self, facts: &Facts) -> bool {
-        let (now, ttl_ms) = (facts.loop_at, facts.state.ttl_ms.max(facts.settings.ttl_ms));
+        let now = facts.loop_at;
+        let ttl_ms = facts.state.ttl_ms.max(facts.settings.ttl_ms);
         if now.since(std::mem::replace(&mut self.loop_at, now)) > ttl_ms / 2 {
             self.running_since = now;
         }
@@ -372,10 +373,12 @@ mod tests {
     #[test]
     fn a_node_without_a_leader_and_a_lease_sends_writers_elsewhere() {
         let after_a_minute = |step_ms, until, has_leader: bool| {
-            let (mut facts, mut isolation) = (seen_by_node1(), Isolation::default());
+            let mut facts = seen_by_node1();
+            let mut isolation = Isolation::default();
             facts.writer_lease.until = until;
             (0..=60_000).step_by(step_ms).any(|ms| {
-                (facts.loop_at, facts.last_seen) = (NOW.plus(ms), NOW.plus(ms * u64::from(has_leader)));
+                facts.loop_at = NOW.plus(ms);
+                facts.last_seen = NOW.plus(ms * u64::from(has_leader));
                 isolation.observe(&facts)
             })
         };

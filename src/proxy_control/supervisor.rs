@@ -221,7 +221,8 @@ impl ProxySupervisor {
         let Some(section) = &config.proxy else {
             return orders;
         };
-        let (certificates, facts) = (self.certificates.latest_and_update(), self.facts.latest());
+        let certificates = self.certificates.latest_and_update();
+        let facts = self.facts.latest();
         let settings = facts
             .as_ref()
             .map_or(&config.bootstrap.settings, |facts| &facts.settings);
@@ -266,7 +267,8 @@ impl ProxySupervisor {
         }
         let mut routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
         if sent.isolation.observe(&facts) {
-            (routes.rw, routes.is_isolated) = (None, true);
+            routes.rw = None;
+            routes.is_isolated = true;
         }
         if sent.routes.as_ref() != Some(&routes) {
             sent.routes = Some(routes.clone());

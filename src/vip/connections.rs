@@ -66,7 +66,8 @@ pub(super) async fn list(address: IpAddr) -> io::Result<Vec<Connection>> {
 
 /// The addresses of the peers that are connected to this listening address.
 pub(crate) fn peers(listener: std::net::SocketAddr) -> io::Result<Vec<IpAddr>> {
-    let (ip, port) = (listener.ip(), listener.port().to_be_bytes());
+    let ip = listener.ip();
+    let port = listener.port().to_be_bytes();
     let found =
         select(|one| one.id.starts_with(&port) && (ip.is_unspecified() || one.address(LOCAL) == Some(ip)))?;
     Ok(found
@@ -76,7 +77,8 @@ pub(crate) fn peers(listener: std::net::SocketAddr) -> io::Result<Vec<IpAddr>> {
 }
 
 fn select(is_wanted: impl Fn(&Connection) -> bool) -> io::Result<Vec<Connection>> {
-    let (mut netlink, mut found) = (Netlink::open()?, Vec::new());
+    let mut netlink = Netlink::open()?;
+    let mut found = Vec::new();
     for family in [INET, INET6] {
         let any = Connection { family, id: [0; ID] };
         netlink.request(SOCK_DIAG_BY_FAMILY, DUMP, &any, |one| {

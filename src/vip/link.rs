@@ -119,9 +119,10 @@ impl Link {
                 && network.prefix_len() == vip.prefix
                 && network.contains(&vip.address)
         });
-        Ok(match is_shared && vip.address.is_ipv4() {
-            true => IPV4_HOST_PREFIX,
-            false => vip.prefix,
+        Ok(if is_shared && vip.address.is_ipv4() {
+            IPV4_HOST_PREFIX
+        } else {
+            vip.prefix
         })
     }
 

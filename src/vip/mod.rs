@@ -91,9 +91,10 @@ pub fn is_serving(facts: &Facts, now: Moment) -> bool {
 
 /// The lifetime of the primary's address in milliseconds, for a lease that ends at `until`; `u64::MAX` if it is endless.
 fn lifetime_ms(until: Moment, now: Moment) -> u64 {
-    match is_endless(until, now) {
-        true => u64::MAX,
-        false => until.since(now) + GRACE_MS,
+    if is_endless(until, now) {
+        u64::MAX
+    } else {
+        until.since(now) + GRACE_MS
     }
 }
 
@@ -341,7 +342,8 @@ impl VipManager {
                 Err(_) => {}
             }
         }
-        let (vip, interface) = (&self.assigned, link.name.clone());
+        let vip = &self.assigned;
+        let interface = link.name.clone();
         let changed = match validity_ms {
             Some(validity_ms) => link.add(vip, validity_ms).await,
             // Listing connections is too expensive for the periodic check.
@@ -379,7 +381,8 @@ impl VipManager {
         if after_ms.is_some_and(|after_ms| now.since(self.announced_at) < *after_ms) {
             return;
         }
-        (self.announced_at, self.announced) = (now, self.announced.saturating_add(1));
+        self.announced_at = now;
+        self.announced = self.announced.saturating_add(1);
         if let Some(link) = &self.link
             && let Err(error) = announce::announce(&self.vip, link).await
             // Each renewal clears `last_warning`, so the periodic announcements would repeat the warning for ever.

@@ -146,12 +146,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_for_another_name_is_accepted_without_hostname_verification() {
-        let (key, strange) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let key = KeyPair::generate().unwrap();
+        let strange = KeyPair::generate().unwrap();
         let made = |key: &KeyPair| {
             let params = CertificateParams::new(vec!["other.example".to_owned()]).unwrap();
             params.self_signed(key).unwrap()
         };
-        let (other, unknown) = (made(&key), made(&strange));
+        let other = made(&key);
+        let unknown = made(&strange);
         let dir = tempfile::tempdir().unwrap();
         let authority = dir.path().join("authority.pem");
         std::fs::write(&authority, other.pem()).unwrap();
@@ -170,7 +172,8 @@ mod tests {
     /// A certificate is public; only its key proves the identity.
     #[tokio::test]
     async fn a_certificate_without_its_private_key_is_refused_even_without_verification() {
-        let (its, stolen) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let its = KeyPair::generate().unwrap();
+        let stolen = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["db.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let made = params.self_signed(&its).unwrap();

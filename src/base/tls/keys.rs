@@ -22,10 +22,8 @@ pub fn private_key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyD
             "the key uses legacy PEM encryption, which is not supported. {hint}"
         )));
     }
-    let (begin, end) = (
-        format!("-----BEGIN {ENCRYPTED}-----"),
-        format!("-----END {ENCRYPTED}-----"),
-    );
+    let begin = format!("-----BEGIN {ENCRYPTED}-----");
+    let end = format!("-----END {ENCRYPTED}-----");
     let section = text.find(&begin).and_then(|from| {
         let to = text.get(from..)?.find(&end)?;
         text.get(from..from + to + end.len())
@@ -59,7 +57,9 @@ mod tests {
     fn a_key_opens_with_its_password_only() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        let (plain, encrypted, old) = (at("plain"), at("sealed"), at("old"));
+        let plain = at("plain");
+        let encrypted = at("sealed");
+        let old = at("old");
         openssl(&format!(
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out {}",
             plain.display()
@@ -74,7 +74,8 @@ mod tests {
             plain.display(),
             old.display()
         ));
-        let (pink, grey) = (Secret::new("pink"), Secret::new("grey"));
+        let pink = Secret::new("pink");
+        let grey = Secret::new("grey");
         let open = private_key(&plain, None).unwrap();
         assert_eq!(
             private_key(&plain, Some(&pink)).unwrap().secret_der(),

@@ -132,15 +132,18 @@ mod tests {
         let mut params = CertificateParams::new(vec!["db.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let [from, until] = years.map(|year| date_time_ymd(year, 1, 1));
-        (params.not_before, params.not_after) = (from, until);
+        params.not_before = from;
+        params.not_after = until;
         let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         made.der().clone()
     }
 
     #[test]
     fn a_self_signed_server_certificate_must_be_pinned_valid_and_match_the_name() {
-        let (pin, stranger) = (certificate([2000, 2100]), certificate([2000, 2100]));
-        let (early, late) = (certificate([2090, 2100]), certificate([2000, 2001]));
+        let pin = certificate([2000, 2100]);
+        let stranger = certificate([2000, 2100]);
+        let early = certificate([2090, 2100]);
+        let late = certificate([2000, 2001]);
         let pins = vec![pin.clone(), early.clone(), late.clone()];
         let (roots, provider) = trusted(&pins);
         let inner = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
@@ -165,8 +168,10 @@ mod tests {
     /// The same for clients, whose certificates are not checked for a name.
     #[test]
     fn a_self_signed_client_certificate_must_be_pinned_and_valid() {
-        let (pin, stranger) = (certificate([2000, 2100]), certificate([2000, 2100]));
-        let (early, late) = (certificate([2090, 2100]), certificate([2000, 2001]));
+        let pin = certificate([2000, 2100]);
+        let stranger = certificate([2000, 2100]);
+        let early = certificate([2090, 2100]);
+        let late = certificate([2000, 2001]);
         let pins = vec![pin.clone(), early.clone(), late.clone()];
         let (roots, provider) = trusted(&pins);
         let inner = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());

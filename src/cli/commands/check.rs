@@ -373,7 +373,8 @@ mod tests {
 
     /// Standard output, standard error and the exit code.
     fn printed(file: &Path, variables: &[(&str, &str)]) -> (String, String, u8) {
-        let (mut output, mut notes) = (Vec::new(), Vec::new());
+        let mut output = Vec::new();
+        let mut notes = Vec::new();
         let mut console = Console {
             program: ProgramName::Matriarch,
             input: &mut std::io::empty(),

@@ -12,7 +12,8 @@ const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin"
 /// It is no error, because the daemon runs without PgBouncer, and a rolling restart must not depend on where that is installed.
 pub(super) fn warning(config: &Config) -> Option<String> {
     config.notify.generated_pgbouncer()?;
-    let (why, (major, minor)) = (problem()?, OLDEST);
+    let why = problem()?;
+    let (major, minor) = OLDEST;
     Some(format!(
         "notify.pgbouncer: PgBouncer {major}.{minor} or later is required, but {why}. Hint: install the package pgbouncer from \
          https://apt.postgresql.org or https://yum.postgresql.org"

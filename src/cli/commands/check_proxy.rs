@@ -95,7 +95,8 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
     } else {
         "postgresql.authentication.superuser"
     };
-    let (file, user) = (config.path.display(), &role.username);
+    let file = config.path.display();
+    let user = &role.username;
     for (name, outcome) in or_warn(findings, "its own login", attempts)? {
         match outcome {
             Ok(()) => {}
@@ -116,7 +117,8 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
 /// Reports rules that admit no client of the proxy. That is an error if the proxy is in use, because one of version 0.9.0 admits these
 /// clients: a rolling update then ends before it locks them out.
 pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
-    let (proxy, section) = (config.proxy.as_ref()?, config.postgresql.as_ref()?);
+    let proxy = config.proxy.as_ref()?;
+    let section = config.postgresql.as_ref()?;
     let (place, text) = match (
         &section.pg_hba,
         or_warn(findings, "the rules for its clients", postgres.conf().hba())?,

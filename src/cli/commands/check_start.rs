@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 
 /// Tries the parameters and access rules of the file.
 pub(super) fn start(findings: &mut Findings, config: &Config, section: &PostgresConfig, postgres: &Postgres) {
-    let (shared, first) = (&config.bootstrap.settings.postgresql, &config.bootstrap.pg_hba);
+    let shared = &config.bootstrap.settings.postgresql;
+    let first = &config.bootstrap.pg_hba;
     let files = [
         &section.pg_hba,
         &section.pg_ident,

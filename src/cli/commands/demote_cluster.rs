@@ -75,7 +75,9 @@ impl DemoteCluster {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let config = config::load(&target.node_file(), &std::env::vars().collect())?.config;
-        let (scope, name, dir) = (&config.scope, &config.name, &config.raft.data_dir);
+        let scope = &config.scope;
+        let name = &config.name;
+        let dir = &config.raft.data_dir;
         if let Some(wanted) = self.cluster.as_ref().filter(|wanted| *wanted != scope) {
             return Err(refused!("this node belongs to cluster {scope}, not {wanted}"));
         }

@@ -158,9 +158,10 @@ fn is_input(file: &Path) -> bool {
 }
 
 fn read(file: &Path, console: &mut Console<'_>) -> Result<Map<String, Value>, CliError> {
-    let source = match is_input(file) {
-        true => "standard input".to_owned(),
-        false => file.display().to_string(),
+    let source = if is_input(file) {
+        "standard input".to_owned()
+    } else {
+        file.display().to_string()
     };
     patch::yaml_mapping(&source, &console.read(file)?)
 }

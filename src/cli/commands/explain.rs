@@ -214,7 +214,8 @@ impl Explanation<'_> {
     }
 
     fn ttl(&self) -> String {
-        let (ttl, wait) = (self.here.ttl_ms, self.here.wait_ttl_ms);
+        let ttl = self.here.ttl_ms;
+        let wait = self.here.wait_ttl_ms;
         let mut line = format!(
             "{}: the lease of a failed primary expires within {}",
             seconds(ttl),

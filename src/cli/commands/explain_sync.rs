@@ -42,7 +42,8 @@ pub(super) fn electing(sync: &SyncStatus, holder: &str, style: Style) -> Vec<Str
 }
 
 fn one(quorum: &QuorumStatus, holder: &str, style: Style) -> String {
-    let (primary, need) = (quorum.primary.as_str(), quorum.need);
+    let primary = quorum.primary.as_str();
+    let need = quorum.need;
     let others = some_of(need, quorum);
     let whom = match (need, quorum.count, primary == holder) {
         (0, ..) => {

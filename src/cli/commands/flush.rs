@@ -61,7 +61,8 @@ impl Flush {
         confirm_members(console, self.force, "flush scheduled restarts of", &members, "")?;
         let mut result = CommandStatus::Success;
         for member in &members {
-            let (name, action) = (&member.name, "flush scheduled restart");
+            let name = &member.name;
+            let action = "flush scheduled restart";
             if !member.scheduled_restart {
                 console.say(&format!("No scheduled restart for member {name}"))?;
                 continue;

@@ -126,9 +126,10 @@ fn sheet(document: &MembersDocument) -> ResultTable {
 }
 
 fn row(member: &RaftMember) -> Vec<Value> {
-    let vote = match member.leaving {
-        true => format!("{} (leaving)", member.vote),
-        false => member.vote.clone(),
+    let vote = if member.leaving {
+        format!("{} (leaving)", member.vote)
+    } else {
+        member.vote.clone()
     };
     let heard = match member.last_heard_ms {
         Some(ms) if ms < AWAY_MS => format!("{ms} ms"),

@@ -118,11 +118,14 @@ fn write(output: &Path, text: &str, reader: &Reader) -> Result<String, CliError>
         Ok(given)
     };
     let given = written().map_err(|error| refuse(output, error))?;
-    let (file, user) = (output.display(), reader.name());
-    Ok(match given {
-        false => format!("as root, chown {user} {file}; then, as {user}, matriarch check {file}"),
-        true if geteuid().as_raw() == reader.uid => format!("matriarch check {file}"),
-        true => format!("sudo -u {user} matriarch check {file}"),
+    let file = output.display();
+    let user = reader.name();
+    Ok(if !given {
+        format!("as root, chown {user} {file}; then, as {user}, matriarch check {file}")
+    } else if geteuid().as_raw() == reader.uid {
+        format!("matriarch check {file}")
+    } else {
+        format!("sudo -u {user} matriarch check {file}")
     })
 }
 
@@ -306,7 +309,8 @@ mod tests {
     #[test]
     fn the_output_file_is_private_to_the_daemon_user_and_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let (patroni, data) = (dir.path().join("patroni.yml"), dir.path().join("data"));
+        let patroni = dir.path().join("patroni.yml");
+        let data = dir.path().join("data");
         std::fs::write(&patroni, "").unwrap();
         std::fs::set_permissions(&patroni, Permissions::from_mode(0o644)).unwrap();
         std::fs::create_dir(&data).unwrap();

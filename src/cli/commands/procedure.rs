@@ -177,7 +177,8 @@ async fn watch(
     is_enough: impl Fn(&ProcedureStatus) -> bool,
     console: &mut Console<'_>,
 ) -> Result<ProcedureStatus, CliError> {
-    let (spinner, mut printed) = (console.spinner(""), BTreeMap::new());
+    let spinner = console.spinner("");
+    let mut printed = BTreeMap::new();
     let mut progress_at = clock::now();
     loop {
         let trouble = match fetch(cluster).await {

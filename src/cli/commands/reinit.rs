@@ -60,7 +60,8 @@ impl Reinit {
             Some(leader) => self.confirm_rebuild(&cluster, leader, console)?,
             None => confirm_members(console, self.force, "reinitialize", &members, "")?,
         }
-        let (mut begun, mut result) = (Vec::new(), CommandStatus::Success);
+        let mut begun = Vec::new();
+        let mut result = CommandStatus::Success;
         for member in &members {
             match self.begin(&cluster, member, console).await? {
                 CommandStatus::Success => begun.push(member.clone()),
@@ -90,9 +91,10 @@ impl Reinit {
             "Are you sure you want to rebuild all members of standby cluster {} from its upstream cluster?",
             cluster.name()
         );
-        match self.force || console.confirm(&question)? {
-            true => Ok(()),
-            false => Err(refused!("Aborted reinitialize")),
+        if self.force || console.confirm(&question)? {
+            Ok(())
+        } else {
+            Err(refused!("Aborted reinitialize"))
         }
     }
 

@@ -58,7 +58,8 @@ impl Reload {
                     continue;
                 }
             };
-            let (text, is_invalid) = (&reply.text, reply.outcome == Some(ResultCode::NotReloaded));
+            let text = &reply.text;
+            let is_invalid = reply.outcome == Some(ResultCode::NotReloaded);
             console.say(&match reply.status {
                 _ if is_invalid => format!("Failed: reload for member {name}, {text}"),
                 200 => format!("No changes to apply on member {name}"),

@@ -113,13 +113,15 @@ impl Restart {
         }
         // Replicas first: if one does not come back with the new settings, the primary is not restarted.
         members.sort_by_key(Member::leads);
-        let (mut result, mut left) = (CommandStatus::Success, members.iter());
+        let mut result = CommandStatus::Success;
+        let mut left = members.iter();
         while let Some(member) = left.next() {
             let (status, may_be_down) = self.restart(&cluster, member, &body, console).await?;
             result = result.max(status);
             let names: Vec<&str> = left.clone().map(|member| member.name.as_str()).collect();
             if may_be_down && !names.is_empty() {
-                let (names, away) = (names.join(", "), &member.name);
+                let names = names.join(", ");
+                let away = &member.name;
                 console.say(&format!(
                     "Not restarted: {names}, because {away} may not have restarted successfully"
                 ))?;

@@ -106,12 +106,14 @@ impl RestoreCommand {
             (Some(Action::Cutover), None) => {
                 let (status, restore) = session.of_cluster().await?;
                 show(&status, session.console)?;
-                match restore.is_cut_over {
-                    true if restore.is_rollback => Err(refused!(
+                if !restore.is_cut_over {
+                    session.cut_over(&status).await
+                } else if restore.is_rollback {
+                    Err(refused!(
                         "the rollback is not complete. Hint: run `matriarch restore rollback`"
-                    )),
-                    true => Err(refused!("the cutover has already happened")),
-                    false => session.cut_over(&status).await,
+                    ))
+                } else {
+                    Err(refused!("the cutover has already happened"))
                 }
             }
             (Some(Action::Rollback), None) => session.roll_back().await,
@@ -203,12 +205,12 @@ impl Session<'_, '_> {
         let status = self.send_cutover(ready).await?;
         let is_done =
             status.restore.as_ref().is_some_and(|restore| restore.is_cut_over) && !status.has_ended();
-        match is_done {
-            true => self
-                .console
+        if is_done {
+            self.console
                 .say(&format!("Success: {}", status.description))
-                .map(|()| CommandStatus::Success),
-            false => conclude(&status, RunState::Succeeded, self.console).map(|_| CommandStatus::Refused),
+                .map(|()| CommandStatus::Success)
+        } else {
+            conclude(&status, RunState::Succeeded, self.console).map(|_| CommandStatus::Refused)
         }
     }
 

@@ -145,7 +145,8 @@ impl Switch {
         there: &mut Cluster,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let (own, other) = (status(here).await?.cluster, status(there).await?.cluster);
+        let own = status(here).await?.cluster;
+        let other = status(there).await?.cluster;
         if own.id == other.id {
             return Err(refused!(
                 "--to names this cluster. Hint: run the command at the primary cluster, and name the standby cluster"
@@ -212,9 +213,10 @@ impl Switch {
                 "{why}\nThe site switch is incomplete; both clusters might be read-only. Hint: repeat this command; with --cancel, it makes this cluster the primary cluster again"
             ))
         })?;
-        match self.cancel {
-            true => verify(here, there, console).await,
-            false => verify(there, here, console).await,
+        if self.cancel {
+            verify(here, there, console).await
+        } else {
+            verify(there, here, console).await
         }
     }
 
@@ -262,20 +264,20 @@ impl Switch {
         })
         .await?;
         let generation = |token: &str| token.parse::<SiteToken>().ok().map(|token| token.generation);
-        let (next, token) = match self.cancel {
-            true => (
+        let (next, token) = if self.cancel {
+            (
                 here,
                 repeat(STEP_MS, async || {
                     post(there, "/site", &json!({"decline": token})).await
                 })
                 .await?,
-            ),
-            false if status(there).await?.token.as_deref().and_then(generation) > generation(&token) => {
-                return Err(refused!(
-                    "{other} has declined the token, so the switch can only be canceled"
-                ));
-            }
-            false => (there, token),
+            )
+        } else if status(there).await?.token.as_deref().and_then(generation) > generation(&token) {
+            return Err(refused!(
+                "{other} has declined the token, so the switch can only be canceled"
+            ));
+        } else {
+            (there, token)
         };
         console.say(&format!(
             "Promoting {} with token {token}",
@@ -294,7 +296,8 @@ impl Switch {
 
 /// Checks that the standby cluster can take over at once, and that this one will be able to follow it.
 async fn check(here: &mut Cluster, there: &mut Cluster) -> Result<(), CliError> {
-    let (own, other) = (status(here).await?, status(there).await?);
+    let own = status(here).await?;
+    let other = status(there).await?;
     for (one, peer) in [(&other, &own), (&own, &other)] {
         if let Some(why) = &one.obstacle {
             return Err(refused!("{} is not ready: {why}", one.cluster));
@@ -353,11 +356,12 @@ async fn verify(
                 .any(|other| other.info.id == promoted.id && other.is_reachable);
         // A WAL receiver that is about to be refused is briefly shown as streaming.
         streak = if follows { streak + 1 } else { 0 };
-        match streak >= STEADY_POLLS {
-            true => Ok(cluster),
-            false => Err(refused!(
+        if streak >= STEADY_POLLS {
+            Ok(cluster)
+        } else {
+            Err(refused!(
                 "{cluster} does not follow the new primary yet. Hint: run `matriarch status` there"
-            )),
+            ))
         }
     });
     let follower = follower.await.map_err(unverified)?;
@@ -373,7 +377,8 @@ async fn repeat<T>(
 ) -> Result<T, CliError> {
     let began = clock::now();
     loop {
-        let (result, waited_ms) = (attempt().await, clock::now().since(began));
+        let result = attempt().await;
+        let waited_ms = clock::now().since(began);
         if result.is_ok() || waited_ms >= patience_ms {
             return result;
         }

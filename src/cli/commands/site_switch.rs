@@ -24,7 +24,8 @@ impl Change {
         force: bool,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let (verb, name) = (self.verb, cluster.name());
+        let verb = self.verb;
+        let name = cluster.name();
         let leader = cluster
             .leader()
             .ok_or_else(|| refused!("Cluster has no leader, {verb}ion is not possible"))?;

@@ -187,7 +187,8 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
                 .member
                 .as_ref()
                 .map_or_else(String::new, |member| format!("{member}: "));
-            let (severity, code) = (label(condition.severity, 0), condition.code.as_str());
+            let severity = label(condition.severity, 0);
+            let code = condition.code.as_str();
             let _ = write!(output, "\n{severity} [{code}] {member}{}", condition.message);
         }
         output.extend(

@@ -203,7 +203,8 @@ impl Switchover {
         cluster: &Cluster,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let (word, scope) = (self.kind.word(), cluster.name());
+        let word = self.kind.word();
+        let scope = cluster.name();
         let require_yes = |question: String, console: &mut Console<'_>| match console.confirm(&question) {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.aborted()),

@@ -94,11 +94,12 @@ impl UpgradeCommand {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, None, console).await?;
-        let confirm = |force: bool, question: &str, console: &mut Console<'_>| match force
-            || console.confirm(question)?
-        {
-            true => Ok(()),
-            false => Err(CliError::Aborted),
+        let confirm = |force: bool, question: &str, console: &mut Console<'_>| {
+            if force || console.confirm(question)? {
+                Ok(())
+            } else {
+                Err(CliError::Aborted)
+            }
         };
         match self.what {
             Action::Check { to, in_place } => check(&cluster, to, in_place, console).await,
@@ -163,15 +164,16 @@ impl UpgradeCommand {
                     .and_then(|status| status.upgrade);
                 let upgrade =
                     upgrade.ok_or_else(|| CliError::Refused("no upgrade is in progress".to_owned()))?;
-                let (question, wanted) = match upgrade.serving > upgrade.target {
-                    true => (
+                let (question, wanted) = if upgrade.serving > upgrade.target {
+                    (
                         "Stop the old version? A rollback is then impossible.",
                         RunState::Succeeded,
-                    ),
-                    false => (
+                    )
+                } else {
+                    (
                         "Cancel the upgrade, and stay with the version that clients use?",
                         RunState::Canceled,
-                    ),
+                    )
                 };
                 confirm(force, question, console)?;
                 let status = run(
@@ -223,7 +225,8 @@ async fn cut_over(
     let Some(upgrade) = &status.upgrade else {
         return Ok(CommandStatus::Unknown);
     };
-    let (serving, has_moved) = (upgrade.serving, rollback != (upgrade.serving > upgrade.target));
+    let serving = upgrade.serving;
+    let has_moved = rollback != (upgrade.serving > upgrade.target);
     match (has_moved, &upgrade.error) {
         (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\nHint: unless the node files have a backup section, take a full backup now (pgBackRest: run stanza-upgrade first)."))?,
         (true, Some(why)) => {

@@ -70,7 +70,8 @@ impl Members<'_> {
     }
 
     fn sheet(&self, system_id: Option<&str>, extended: bool, format: Format) -> ResultTable {
-        let (listed, gone) = (current_members(self.cluster), array(self.cluster, "unreachable"));
+        let listed = current_members(self.cluster);
+        let gone = array(self.cluster, "unreachable");
         let members: Vec<&Value> = listed.iter().chain(gone).collect();
         let with_port = shows_ports(&members);
         let mut rows: Vec<Vec<Value>> = members.iter().map(|m| self.row(m, with_port, format)).collect();

@@ -185,12 +185,14 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
             if handover.id != state.handover.id {
                 state.remote_clusters.clear();
             }
-            (state.inherited_wal, state.handover) = (*end, *handover);
+            state.inherited_wal = *end;
+            state.handover = *handover;
             state.reserved = state.reserved.max(*reserved);
             Ok(())
         }
         Act::IssueToken(token) => {
-            (state.handover.generation, state.handover.token) = (token.generation, Some(*token));
+            state.handover.generation = token.generation;
+            state.handover.token = Some(*token);
             Ok(())
         }
         Act::RecordCluster(info) => {
@@ -253,7 +255,8 @@ fn dismiss(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
         return Ok(());
     }
     let info = &known(state, member)?.info;
-    let (id, has_port) = (info.raft_id, !info.raft_addr.is_empty());
+    let id = info.raft_id;
+    let has_port = !info.raft_addr.is_empty();
     state.removed.entry(member.clone()).or_insert(id);
     // A member without a peer address has no Raft state to lose, so it keeps its id.
     if has_port && id != 0 {
@@ -530,7 +533,8 @@ fn adopt_upstream(
         .ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
     supersede(state, system_id, timeline);
     state.abandoned.clear();
-    (state.handover.role, state.handover.token) = (ClusterRole::Standby, None);
+    state.handover.role = ClusterRole::Standby;
+    state.handover.token = None;
     for member in state.members.values_mut().filter(|member| !member.is_witness()) {
         member.fitness = Fitness::Unfit(
             "it has not caught up with the standby leader since the cluster was rebuilt".to_owned(),
@@ -565,7 +569,10 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
         let is_leader = member.info.name == leader.member;
         let copy = is_leader.then_some(&leader.copy);
         match copy.or_else(|| standbys.get(&member.info.name)) {
-            Some(copy) => (member.info.incarnation, member.fitness) = (Some(*copy), Fitness::Fit),
+            Some(copy) => {
+                member.info.incarnation = Some(*copy);
+                member.fitness = Fitness::Fit;
+            }
             None if member.is_witness() => {}
             None => {
                 member.fitness = Fitness::Unfit(
@@ -598,18 +605,18 @@ fn restore(state: &mut State, promotion: &Promotion, quorum: Option<&Quorum>) ->
     may_hold(state, &promotion.member)?;
     new_epoch(state, promotion.epoch)?;
     state.timelines.push(promotion.clone());
-    (state.min_wal, state.inherited_wal) = (None, None);
+    state.min_wal = None;
+    state.inherited_wal = None;
     state.wal_checks.remove(&promotion.member);
     state.sync = Sync {
         quorums: quorum.cloned().into_iter().collect(),
         serial: state.sync.serial + 1,
     };
     for member in state.members.values_mut().filter(|member| !member.is_witness()) {
-        member.fitness = match member.info.name == promotion.member {
-            true => Fitness::Fit,
-            false => Fitness::Unfit(
-                "it has not caught up with the primary since the cluster was restored".to_owned(),
-            ),
+        member.fitness = if member.info.name == promotion.member {
+            Fitness::Fit
+        } else {
+            Fitness::Unfit("it has not caught up with the primary since the cluster was restored".to_owned())
         };
     }
     state.primacy = Primacy::Held {
@@ -634,7 +641,8 @@ fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
         .map(|promotion| promotion.timeline)
         .chain(state.first);
     state.abandoned.extend(known.filter(|known| *known > timeline));
-    (state.first, state.handover.token) = (Some(timeline), None);
+    state.first = Some(timeline);
+    state.handover.token = None;
     follow_timeline(state, timeline)
 }
 

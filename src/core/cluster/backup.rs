@@ -131,11 +131,12 @@ impl RecoveryTarget {
     /// # Errors
     /// PostgreSQL does not allow the name.
     pub fn named(name: &str) -> Result<Self, Failure> {
-        match (1..64).contains(&name.len()) && !name.contains(char::is_control) {
-            true => Ok(Self::Name(name.to_owned())),
-            false => Err(permanent!(
+        if (1..64).contains(&name.len()) && !name.contains(char::is_control) {
+            Ok(Self::Name(name.to_owned()))
+        } else {
+            Err(permanent!(
                 "the name of a restore point has 1 to 63 bytes, and no control characters"
-            )),
+            ))
         }
     }
 }

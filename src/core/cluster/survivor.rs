@@ -188,7 +188,9 @@ impl State {
         next.sync.quorums.clear();
         next.sync.serial += 1;
         next.switchover = None;
-        (next.min_wal, next.inherited_wal, next.lossless_since) = (None, None, None);
+        next.min_wal = None;
+        next.inherited_wal = None;
+        next.lossless_since = None;
         next.wal_checks.remove(me);
         next.pause = Pause::Off;
         if self.system_id.is_some() && !self.primacy.is_standby() {
@@ -244,7 +246,9 @@ mod tests {
 
     /// Data on a timeline that forked off the first at `switch`.
     fn on(timeline: u32, switch: u64) -> SurvivorData {
-        let (timeline, parent, switch) = (Timeline(timeline), Timeline(1), Lsn(switch));
+        let timeline = Timeline(timeline);
+        let parent = Timeline(1);
+        let switch = Lsn(switch);
         let fork = (timeline > parent).then_some(Fork {
             timeline,
             parent,
@@ -267,7 +271,8 @@ mod tests {
         let elected = recover(&healthy, "b", &on(1, 0)).unwrap().0;
         let confirmed = recover(&elected, "b", &on(22, 100)).unwrap().0;
         let mut upgraded = healthy.clone();
-        (upgraded.system_id, upgraded.superseded) = (Some(2), [1].into());
+        upgraded.system_id = Some(2);
+        upgraded.superseded = [1].into();
         let missing = SurvivorData::Unusable("it is empty".to_owned());
         for (state, me, data, expected) in [
             (&healthy, "a", on(1, 0), "1 to 12"),
@@ -317,7 +322,8 @@ mod tests {
     #[test]
     fn missing_wal_and_a_different_collation_are_reported_and_do_not_block_the_promotion() {
         let mut state = healthy();
-        let (me, end) = (MemberName::from("a"), crate::cluster::WalEnd::default());
+        let me = MemberName::from("a");
+        let end = crate::cluster::WalEnd::default();
         let copy = state.members[&me].info.incarnation.unwrap();
         let status = WalStatus::Lost { end, reached: end };
         state.check_wal(&me, Some(crate::cluster::WalCheck { copy, status }));

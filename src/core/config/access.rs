@@ -44,10 +44,12 @@ impl AccessRule {
                     || name.contains('"')
                     || keywords.contains(&&**name)
             };
-            match names.iter().any(is_special) {
-                true => Err(invalid("only unquoted names and the keyword all are supported")),
-                false if names.iter().any(|name| name == "all") => Ok(Vec::new()),
-                false => Ok(names),
+            if names.iter().any(is_special) {
+                Err(invalid("only unquoted names and the keyword all are supported"))
+            } else if names.iter().any(|name| name == "all") {
+                Ok(Vec::new())
+            } else {
+                Ok(names)
             }
         };
         Ok(Self {

@@ -228,10 +228,12 @@ pub(super) fn is_overruled(view: &View<'_>) -> bool {
             || switchover.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()
             || is_cut_off(view, FAILED_MS)
             || view.now.since(view.switchover_since) >= STEP_DOWN_MS;
-        Some(match view.state.sync.is_on() {
-            _ if switchover.accept_loss => is_hopeless,
-            true => is_hopeless && fence::is_provable(view),
-            false => is_stuck(primary),
+        Some(if switchover.accept_loss {
+            is_hopeless
+        } else if view.state.sync.is_on() {
+            is_hopeless && fence::is_provable(view)
+        } else {
+            is_stuck(primary)
         })
     };
     check().unwrap_or(false)

@@ -336,8 +336,8 @@ impl Scenario {
                 "promotion" => origin = Origin::Promotion,
                 "restart" => origin = Origin::Restart,
                 "standby" => {
-                    (origin, self.state.handover.role) =
-                        (Origin::Standby, crate::cluster::ClusterRole::Standby)
+                    origin = Origin::Standby;
+                    self.state.handover.role = crate::cluster::ClusterRole::Standby;
                 }
                 _ => panic!("primacy: {key}"),
             }

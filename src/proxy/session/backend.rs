@@ -104,6 +104,7 @@ impl BackendState {
             b"DEALLOCATE ALL\0" => {}
             _ => return,
         }
-        (self.statements, self.statement_bytes) = (BTreeMap::new(), 0);
+        self.statements = BTreeMap::new();
+        self.statement_bytes = 0;
     }
 }

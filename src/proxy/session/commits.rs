@@ -68,7 +68,10 @@ impl Commits {
         match control {
             Control::Neutral => self.may_have_committed |= !self.is_in_block && !self.has_begun,
             Control::Begin => self.has_begun = true,
-            Control::Rollback => (self.is_in_block, self.has_begun) = (false, false),
+            Control::Rollback => {
+                self.is_in_block = false;
+                self.has_begun = false;
+            }
             Control::Commit => self.may_have_committed = true,
         }
     }

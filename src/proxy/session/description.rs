@@ -37,7 +37,8 @@ impl DescriptionHasher {
 
     /// Leaves out the table and column number from which each column comes, as PostgreSQL does when it plans a statement again.
     pub(super) fn finish(self) -> Description {
-        let (mut digest, mut rest) = (Sha256::new(), self.body.get(2..).unwrap_or_default());
+        let mut digest = Sha256::new();
+        let mut rest = self.body.get(2..).unwrap_or_default();
         while let Some((name, after)) = super::frame::split_string(rest)
             && let Some(([_, _, _, _, _, _, kind @ ..], after)) = after.split_first_chunk::<18>()
         {

@@ -110,7 +110,8 @@ impl SessionState {
 
 /// The SQL that gives a setting this value.
 pub(super) fn set_config(name: &[u8], value: &[u8]) -> Vec<u8> {
-    let (name, value) = (literal(name), literal(value));
+    let name = literal(name);
+    let value = literal(value);
     let call = [
         b"SELECT pg_catalog.set_config(",
         &*name,
@@ -123,7 +124,9 @@ pub(super) fn set_config(name: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// The same unless it has that value already: the user may not be allowed to set it.
 pub(super) fn set_if_different(name: &[u8], value: &[u8]) -> Vec<u8> {
-    let (call, name, value) = (set_config(name, value), literal(name), literal(value));
+    let call = set_config(name, value);
+    let name = literal(name);
+    let value = literal(value);
     [
         &call,
         &b" WHERE pg_catalog.texteq(pg_catalog.current_setting("[..],

@@ -86,10 +86,13 @@ impl Effects {
     }
 
     fn read(&mut self, tokens: &[Item]) -> Residue {
-        let (mut residue, mut before, mut rest) = (Residue::Readable, None, tokens);
+        let mut residue = Residue::Readable;
+        let mut before = None;
+        let mut rest = tokens;
         while let Some((item, after)) = rest.split_first() {
             residue = residue.max(self.item(before, item, after));
-            (before, rest) = (Some(item), after);
+            before = Some(item);
+            rest = after;
         }
         residue
     }
@@ -199,7 +202,9 @@ impl Item {
 
 /// The tokens of a text; `None` if it cannot be split reliably.
 fn tokens(text: &[u8]) -> Option<Vec<Item>> {
-    let (mut lexer, mut at, mut items) = (Lexer::default(), 0, Vec::new());
+    let mut lexer = Lexer::default();
+    let mut at = 0;
+    let mut items = Vec::new();
     while let Some(token) = lexer.next(text, &mut at).or_else(|| lexer.finish()) {
         let content = || lexer.content().to_vec();
         items.push(match token {
@@ -216,7 +221,9 @@ fn tokens(text: &[u8]) -> Option<Vec<Item>> {
 /// The arguments in the parentheses with which these tokens begin.
 fn arguments(tokens: &[Item]) -> Option<Vec<&[Item]>> {
     let tokens = tokens.strip_prefix(&[Item::Sign(b'(')])?;
-    let (mut found, mut from, mut depth) = (Vec::new(), 0, 0_usize);
+    let mut found = Vec::new();
+    let mut from = 0;
+    let mut depth = 0_usize;
     for (at, item) in tokens.iter().enumerate() {
         match item {
             Item::Sign(b'(' | b'[') => depth += 1,

@@ -288,7 +288,8 @@ mod tests {
     use std::fmt::Write;
 
     fn tokens(text: &str, size: usize) -> String {
-        let (mut lexer, mut told) = (Lexer::default(), String::new());
+        let mut lexer = Lexer::default();
+        let mut told = String::new();
         let mut tell = |lexer: &Lexer, token| {
             let content = String::from_utf8_lossy(lexer.content());
             match token {

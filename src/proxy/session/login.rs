@@ -213,9 +213,10 @@ impl Login {
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
     pub fn arrive(&mut self) -> Vec<u8> {
         self.at = At::Primary;
-        match self.has_to_ask_for_role() {
-            true => encode(b'Q', &[REQUIRE_PRIMARY]),
-            false => encode(b'S', &[]),
+        if self.has_to_ask_for_role() {
+            encode(b'Q', &[REQUIRE_PRIMARY])
+        } else {
+            encode(b'S', &[])
         }
     }
 
@@ -235,7 +236,8 @@ impl Login {
     /// # Errors
     /// The log-in has failed and the connection has to be closed.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Step, LoginError> {
-        let (mut at, mut out) = (0, Vec::new());
+        let mut at = 0;
+        let mut out = Vec::new();
         while let Some(piece) = self.framer.next(bytes, &mut at)? {
             match piece {
                 Piece::Head { length, .. } if length > MOST => return Err(LoginError::ProtocolViolation),

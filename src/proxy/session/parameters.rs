@@ -24,7 +24,8 @@ impl Parameters {
     /// Stores the body of a ParameterStatus: two zero-terminated strings. `None` if it is malformed.
     pub(super) fn report(&mut self, body: &[u8]) -> Option<()> {
         let mut fields = body.strip_suffix(&[0])?.split(|byte| *byte == 0);
-        let (name, value) = (fields.next()?, fields.next()?);
+        let name = fields.next()?;
+        let value = fields.next()?;
         if name.is_empty() || fields.next().is_some() {
             return None;
         }

@@ -62,7 +62,8 @@ impl Proofs {
         }
         let batch = Batch(self.next);
         self.next += 1;
-        (self.wanted, self.under_way) = (false, true);
+        self.wanted = false;
+        self.under_way = true;
         Some(batch)
     }
 
@@ -74,7 +75,8 @@ impl Proofs {
 
     /// Records that the proof failed. The next one may cover the same commits.
     pub fn failed(&mut self, _batch: Batch) {
-        (self.under_way, self.wanted) = (false, true);
+        self.under_way = false;
+        self.wanted = true;
     }
 
     /// Ends all proofs, because the primary or the epoch has changed.
@@ -102,7 +104,8 @@ mod tests {
     fn a_proof_covers_only_requests_made_before_it_started() {
         let mut proofs = Proofs::default();
         assert_eq!(proofs.begin(), None);
-        let (a, b) = (proofs.want(), proofs.want());
+        let a = proofs.want();
+        let b = proofs.want();
         let first = proofs.begin().unwrap();
         let late = proofs.want();
         assert_eq!(proofs.begin(), None, "one at a time");

@@ -169,7 +169,8 @@ impl Reader {
 
     /// Processes a token of a SET, RESET or DEALLOCATE after the first.
     fn subject(&mut self, token: Token) {
-        let (statement, content) = (&mut self.statement, self.lexer.content());
+        let statement = &mut self.statement;
+        let content = self.lexer.content();
         statement.ends_with_on = !matches!(token, Token::Sign(_))
             && [&b"on"[..], b"true", b"yes", b"1"]
                 .iter()
@@ -212,7 +213,8 @@ impl Reader {
 
     /// Records a parameter that is changed. Even a change for one transaction defines a custom one, or seeds `random()`.
     fn parameter(&mut self, name: &[u8]) {
-        let (name, reading) = (Box::from(name.to_ascii_lowercase()), &mut self.reading);
+        let name = Box::from(name.to_ascii_lowercase());
+        let reading = &mut self.reading;
         if reading.custom.contains(&name) {
             return;
         }
@@ -253,11 +255,13 @@ impl Reader {
                 self.statement.set_config = None;
             }
             Token::Sign(b',') if depth == call.depth => {
-                (call.argument, call.tokens) = (call.argument.saturating_add(1), 0)
+                call.argument = call.argument.saturating_add(1);
+                call.tokens = 0;
             }
             _ => {
                 call.tokens = call.tokens.saturating_add(1);
-                let (is_alone, content) = (call.tokens == 1 && !self.lexer.is_cut(), self.lexer.content());
+                let is_alone = call.tokens == 1 && !self.lexer.is_cut();
+                let content = self.lexer.content();
                 match call.argument {
                     0 => call.name = (is_alone && token == Token::Literal).then(|| content.to_vec()),
                     2 => call.is_local = is_alone && token == Token::Word && content == b"true",

@@ -49,7 +49,9 @@ impl Requests {
     /// Begins a message of the client.
     pub(super) fn begin(&mut self, kind: u8) {
         self.part = if kind == b'Q' { Part::Text } else { Part::Name };
-        (self.begun, self.named, self.cut) = (false, false, false);
+        self.begun = false;
+        self.named = false;
+        self.cut = false;
         self.body.clear();
         // The text of a Parse message can be run later.
         self.reader.is_execute_neutral = kind == b'Q' && !self.has_named_control;
@@ -76,7 +78,8 @@ impl Requests {
                 self.commits.execute(control);
             }
             b'P' if self.named => {
-                let (control, body) = (self.finish_text(server), std::mem::take(&mut self.body));
+                let control = self.finish_text(server);
+                let body = std::mem::take(&mut self.body);
                 self.has_named_control |= control != Control::Neutral;
                 self.last_named = split_string(&body).map(|(name, _)| (name.into(), control));
                 return Some(Request::Parse(Some(body.into())));
@@ -178,7 +181,8 @@ impl Requests {
 
     /// Processes ErrorResponse, after which the server may have skipped a Parse or Bind.
     pub(super) fn failed(&mut self) {
-        (self.unnamed_statement, self.unnamed_portal) = (Control::Commit, Control::Commit);
+        self.unnamed_statement = Control::Commit;
+        self.unnamed_portal = Control::Commit;
     }
 
     /// Records that everything is answered and no transaction is open.

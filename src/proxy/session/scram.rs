@@ -106,7 +106,9 @@ impl Challenge {
         let text = std::str::from_utf8(message).map_err(|_| ScramError::Malformed)?;
         let mut fields = text.split(',');
         let mut field = |name| fields.next().and_then(|field| field.strip_prefix(name));
-        let (nonce, salt, iterations) = (field("r="), field("s="), field("i="));
+        let nonce = field("r=");
+        let salt = field("s=");
+        let iterations = field("i=");
         let iterations = iterations.and_then(|count| count.parse().ok());
         Ok(Self {
             nonce: nonce.ok_or(ScramError::Malformed)?.to_owned(),
@@ -190,7 +192,8 @@ impl ScramServer {
         let (without_proof, proof) = text.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut fields = without_proof.split(',');
         let mut field = |name| fields.next().and_then(|field| field.strip_prefix(name));
-        let (bound_to, nonce) = (field("c="), field("r="));
+        let bound_to = field("c=");
+        let nonce = field("r=");
         let mut expected = self.gs2_header.clone().into_bytes();
         if self.bound {
             expected.extend_from_slice(self.binding.as_deref().unwrap_or_default());
@@ -396,7 +399,8 @@ mod tests {
 
     #[test]
     fn a_client_that_is_bound_to_another_certificate_is_refused() {
-        let (ours, theirs) = ([7; 32], [8; 32]);
+        let ours = [7; 32];
+        let theirs = [8; 32];
         let scram_server = exchange(Some(&ours), PLUS, BOUND).unwrap();
         let last = |bound_to: &[u8]| {
             let bound = BASE64_STANDARD.encode([BOUND.as_bytes(), bound_to].concat());

@@ -26,7 +26,8 @@ pub struct Insertion {
 
 /// The client's bytes with the proxy's messages inserted.
 pub fn with_insertions(bytes: &[u8], insertions: &[Insertion]) -> Vec<u8> {
-    let (mut all, mut from) = (Vec::with_capacity(bytes.len() + 64), 0);
+    let mut all = Vec::with_capacity(bytes.len() + 64);
+    let mut from = 0;
     for Insertion { at, message } in insertions {
         all.extend_from_slice(bytes.get(from..*at).unwrap_or_default());
         all.extend_from_slice(message);
@@ -107,7 +108,8 @@ impl SessionTracker {
     /// # Errors
     /// The bytes violate PostgreSQL's protocol; the rest of the stream cannot be parsed.
     pub fn frontend(&mut self, bytes: &[u8]) -> Result<Vec<Insertion>, ProtocolViolation> {
-        let (mut at, mut insertions) = (0, Vec::new());
+        let mut at = 0;
+        let mut insertions = Vec::new();
         while let Some(piece) = self.from_client.next(bytes, &mut at)? {
             match piece {
                 Piece::Head { kind, .. } => {
@@ -182,7 +184,8 @@ impl SessionTracker {
     /// As [`Self::frontend`].
     pub fn backend(&mut self, bytes: &mut [u8]) -> Result<Forward, ProtocolViolation> {
         let mut progress = Progress::default();
-        let (mut stop, mut held) = (None, self.doubt == Doubt::Held);
+        let mut stop = None;
+        let mut held = self.doubt == Doubt::Held;
         if held {
             stop = Some(0);
         }
@@ -193,7 +196,8 @@ impl SessionTracker {
                 let doubted = matches!(self.doubt, Doubt::Warned | Doubt::Cancelled);
                 if doubted && matches!(kind, b'C' | b'Z') {
                     self.doubt = Doubt::Held;
-                    (stop, held) = (Some(progress.kept()), true);
+                    stop = Some(progress.kept());
+                    held = true;
                 }
             }
             match self.from_server.next(bytes, &mut progress)? {

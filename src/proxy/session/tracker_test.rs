@@ -170,7 +170,8 @@ fn land(tracker: &mut SessionTracker) {
 fn protocol_exchanges_are_tracked_as_recorded() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("session/testdata/sessions.txt");
     let script = std::fs::read_to_string(&file).unwrap();
-    let (mut found, mut tracker) = (String::new(), logged_in());
+    let mut found = String::new();
+    let mut tracker = logged_in();
     for line in script.lines().filter(|line| !line.starts_with('|')) {
         writeln!(found, "{line}").unwrap();
         match line.split_at_checked(2) {
@@ -291,7 +292,8 @@ fn statement_types_are_requested_transparently_to_the_client() {
         };
         assert_eq!(question.message, message(b'D', b"Sa\0"));
         assert_eq!(parse.get(question.at..), Some(&*client("S")));
-        let (ours, notice) = ([server("t int"), server("T x")].concat(), server("N careful"));
+        let ours = [server("t int"), server("T x")].concat();
+        let notice = server("N careful");
         let mut answer = [
             server("1"),
             server("1"),
@@ -382,7 +384,8 @@ fn said() -> impl Strategy<Value = SentBy> {
 /// Replays a conversation, splitting consecutive bytes of one side into pieces of this size. Returns the state after each run and
 /// the forwarded bytes.
 fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
-    let (mut tracker, mut passed) = (logged_in(), Vec::new());
+    let mut tracker = logged_in();
+    let mut passed = Vec::new();
     let mut told = String::new();
     let one_side = |a: &SentBy, b: &SentBy| matches!(a, SentBy::Client(_)) == matches!(b, SentBy::Client(_));
     for run in all.chunk_by(one_side) {

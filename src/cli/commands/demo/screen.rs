@@ -55,15 +55,16 @@ impl Screen {
         let (secret, file) = first
             .map(|node| (node.secret.clone(), node.node_file().display().to_string()))
             .unwrap_or_default();
-        let backups = match workspace.has_backups {
-            true => format!(
+        let backups = if workspace.has_backups {
+            format!(
                 "Drop a table and get it back, once `{exe} -c {file} status` shows the first backup:
   in psql: CREATE TABLE orders AS SELECT generate_series(1, 1000) AS id;
   in psql: DROP TABLE orders;
   {exe} -c {file} restore find
   {exe} -c {file} restore --to TARGET     (from that list; add --side-copy to leave the cluster as it is)"
-            ),
-            false => "Backups and restores are not shown, because no pgBackRest that supports this PostgreSQL is installed.".to_owned(),
+            )
+        } else {
+            "Backups and restores are not shown, because no pgBackRest that supports this PostgreSQL is installed.".to_owned()
         };
         say(&format!(
             "

@@ -24,7 +24,8 @@ pub(super) fn authority(dir: &Path, scope: &str) -> Result<Issuer<'static, KeyPa
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     set_validity(&mut params, 2 * YEARS);
-    let (file, certificate) = (dir.join("ca.key"), dir.join("ca.crt"));
+    let file = dir.join("ca.key");
+    let certificate = dir.join("ca.crt");
     if certificate.exists() && !file.exists() {
         return Err(refused!(
             "CA key {} is missing. Hint: restore it; it is needed to sign this cluster's certificates",

@@ -72,7 +72,9 @@ impl Layout {
             "vip",
             "watchdog",
         ];
-        let (mut result, mut comments, mut keeps) = (String::new(), String::new(), true);
+        let mut result = String::new();
+        let mut comments = String::new();
+        let mut keeps = true;
         for line in text.split_inclusive('\n') {
             comments += line;
             if line.starts_with(['#', '\n']) {

@@ -114,7 +114,8 @@ struct Member {
 impl Member {
     /// The commands that copy `files` from the directory `place` to this node, and then run `then` there.
     fn deploy(&self, place: &Path, files: &[&str], then: &str) -> String {
-        let (host, target) = (&self.host, address_prefix(&self.host));
+        let host = &self.host;
+        let target = address_prefix(&self.host);
         let files: Vec<String> = files
             .iter()
             .map(|file| place.join(file).display().to_string())
@@ -365,11 +366,9 @@ impl Init {
             ));
         }
         self.issue_certificates(dir, std::slice::from_ref(new), None)?;
-        let (place, from, to) = (
-            dir.join(name),
-            address_prefix(&old.host),
-            address_prefix(&new.host),
-        );
+        let place = dir.join(name);
+        let from = address_prefix(&old.host);
+        let to = address_prefix(&new.host);
         let file = place.join("node.yml");
         write(
             &file,
@@ -452,10 +451,8 @@ impl Init {
     }
 
     fn node_file(&self, me: &Member, all: &[Member], secrets: &Secrets) -> String {
-        let (scope, clients) = (
-            &self.scope,
-            self.new.clients.as_deref().unwrap_or(DEFAULT_CLIENTS),
-        );
+        let scope = &self.scope;
+        let clients = self.new.clients.as_deref().unwrap_or(DEFAULT_CLIENTS);
         let name = &me.name;
         let Secrets {
             peers,
@@ -488,9 +485,10 @@ impl Init {
             ""
         };
         let vip = self.new.vip.map_or_else(String::new, |vip| {
-            let (holder, role) = match self.new.pgbouncer {
-                true => ("a node whose proxy and PgBouncer work", "  role: proxy\n"),
-                false => ("the primary", ""),
+            let (holder, role) = if self.new.pgbouncer {
+                ("a node whose proxy and PgBouncer work", "  role: proxy\n")
+            } else {
+                ("the primary", "")
             };
             format!("\n# Virtual IP, assigned to {holder}.\nvip:\n  address: '{vip}'\n{role}")
         });
@@ -678,20 +676,22 @@ fn parse_vip(text: &str) -> Result<IpNet, Failure> {
 
 fn parse_clients(text: &str) -> Result<String, Failure> {
     let is_name = is_host(text) && text.parse::<IpAddr>().is_err();
-    match is_name || text.parse::<IpNet>().is_ok() {
-        true => Ok(text.to_owned()),
-        false => Err(Failure::permanent(
+    if is_name || text.parse::<IpNet>().is_ok() {
+        Ok(text.to_owned())
+    } else {
+        Err(Failure::permanent(
             "expected a network such as 10.1.0.0/16, a host name, samenet or all",
-        )),
+        ))
     }
 }
 
 fn parse_repository(text: &str) -> Result<String, Failure> {
-    match (text.starts_with('/') || text.starts_with("s3://")) && !text.contains(char::is_control) {
-        true => Ok(text.to_owned()),
-        false => Err(Failure::permanent(
+    if (text.starts_with('/') || text.starts_with("s3://")) && !text.contains(char::is_control) {
+        Ok(text.to_owned())
+    } else {
+        Err(Failure::permanent(
             "expected an absolute path or s3://BUCKET/PATH",
-        )),
+        ))
     }
 }
 
@@ -730,13 +730,14 @@ fn known(dir: &Path, scope: &str) -> Result<Vec<Member>, CliError> {
 }
 
 fn check_scope(file: &Path, node: &NodeTemplate, scope: &str) -> Result<(), CliError> {
-    match node.scope == scope {
-        true => Ok(()),
-        false => Err(refused!(
+    if node.scope == scope {
+        Ok(())
+    } else {
+        Err(refused!(
             "{} belongs to cluster {}, not {scope}. Hint: specify the cluster with --scope",
             file.display(),
             node.scope
-        )),
+        ))
     }
 }
 
