@@ -1,5 +1,5 @@
 //! Authorization of requests that change something: allowlist, client certificate, then user name and password. If the node file
-//! configures none of them, only callers on this machine are allowed, because orders can run commands on every node.
+//! configures none of them, only callers on this machine are allowed, because requests can run commands on every node.
 //!
 //! Only unsafe methods are checked; anyone who reaches the port (and passes the TLS handshake, where certificates are required)
 //! may read, but gets the dynamic configuration masked unless it passes this check.

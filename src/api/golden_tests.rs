@@ -123,7 +123,7 @@ fn documents() {
     }
 }
 
-/// The metric says whether the mode keeps a primary alive at present, which is never necessary here.
+/// The metric shows whether the mode keeps a primary alive at present, which is never necessary here.
 #[test]
 fn failsafe_mode_lists_the_members_while_it_is_on() {
     let mut facts = facts(1);

@@ -29,7 +29,7 @@ use tracing::{info, warn};
 
 /// Timeout of the TLS handshake, and of the request header.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum duration of a connection, handshake and answer included. It does not apply to event streams and to orders being
+/// Maximum duration of a connection, handshake and answer included. It does not apply to event streams and to requests being
 /// executed, which have deadlines of their own.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long open answers may take after the API has been stopped.
@@ -208,7 +208,7 @@ async fn serve_client(
 ) {
     let mut client = connection.client();
     let peer = client.place();
-    let phase_seen = phase.subscribe();
+    let phase_rx = phase.subscribe();
     let router = router.layer(Extension(phase));
     let served = async {
         match (connection, &settings.tls) {
@@ -231,7 +231,7 @@ async fn serve_client(
     };
     let ended = tokio::select! {
         ended = served => ended,
-        () = connection_deadline(phase_seen) => Err(ConnectionError::Timeout),
+        () = connection_deadline(phase_rx) => Err(ConnectionError::Timeout),
     };
     if let Err(reason) = ended {
         info!(%peer, "REST: connection closed: {reason}");

@@ -14,7 +14,7 @@ pub(super) struct LocalSocket {
 }
 
 impl LocalSocket {
-    /// Opens the socket of the node `name`. If that fails, the log says why, and commands use TCP.
+    /// Opens the socket of the node `name`. If that fails, the log explains why, and commands use TCP.
     pub(super) fn open(dir: &Path, name: &str) -> Option<Self> {
         let open = || -> io::Result<Self> {
             let socket = ControlSocket::open(dir, socket_names(name)?)?;

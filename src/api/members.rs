@@ -29,10 +29,10 @@ pub(super) fn members_document(facts: &Facts, now: Moment) -> String {
 
 fn row(facts: &Facts, member: &Member, now: Moment) -> RaftMember {
     let info = &member.info;
-    let seen = facts
+    let aged = facts
         .members
         .iter()
-        .find(|seen| seen.report.info.name == info.name);
+        .find(|aged| aged.report.info.name == info.name);
     let since = if info.name == facts.me {
         0
     } else {
@@ -45,7 +45,7 @@ fn row(facts: &Facts, member: &Member, now: Moment) -> RaftMember {
         vote: vote(facts, member).to_owned(),
         data: !member.is_witness(),
         level: info.level,
-        last_heard_ms: seen.map(|seen| seen.age_ms.saturating_add(since)),
+        last_heard_ms: aged.map(|aged| aged.age_ms.saturating_add(since)),
         leaving: facts.state.is_removed(&info.name),
     }
 }

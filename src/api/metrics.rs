@@ -20,7 +20,7 @@ pub struct Refused {
     /// Refused for a wrong user name or password.
     pub passwords: u64,
     /// Refused for any reason.
-    pub orders: u64,
+    pub requests: u64,
 }
 
 /// All metrics in Prometheus' text format.
@@ -50,7 +50,7 @@ pub fn metrics_text(facts: &Facts, now: Moment, refused: Refused) -> String {
     out.counter(
         "matriarch_api_refused_orders_total",
         "Number of requests refused by the REST API of this node.",
-        refused.orders,
+        refused.requests,
     );
     out.counter(
         "matriarch_api_wrong_passwords_total",

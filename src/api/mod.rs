@@ -21,7 +21,7 @@
 //! Routing follows Patroni, which no path router can express: the first segment of the path selects the endpoint. Any other path
 //! is a health probe for GET, HEAD and OPTIONS (an unknown GET path returns the status document with 503, as does HEAD of
 //! `/cluster`) and 501 for every other method. A connection is closed after one answer and lasts at most 15 minutes, except for
-//! the page's event stream and an order that is being executed.
+//! the page's event stream and a request that is being executed.
 //!
 //! A method that changes something and has a row in the table is authorized (`access`, `origin`, `auth_rate_limit`) before its body is
 //! read, and is logged whatever its outcome. Certificates, credentials and the listening address can change while the API is

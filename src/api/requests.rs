@@ -1,14 +1,14 @@
-//! The methods that change something: rules for their bodies, and dispatch of the order.
+//! The methods that change something: rules for their bodies, and dispatch of the request.
 //!
 //! ```text
 //! request, authorized -> body (411, 413, 400) -> read(body) -> cluster: leader::ClusterRequests, the node that leads Raft
 //!                                                           -> node:    leader::NodeRequests, this node's own loop
 //! ```
 //!
-//! An order is a pure function of the body; whether the cluster allows it is checked where it is executed.
+//! A request is a pure function of the body; whether the cluster allows it is checked where it is executed.
 //!
-//! An order for one node can be sent to any node: `POST /members/node2/restart` is forwarded to node2 through the peer port. So
-//! an operator on one machine of the cluster can operate all nodes even if orders from other machines are refused.
+//! A request for one node can be sent to any node: `POST /members/node2/restart` is forwarded to node2 through the peer port. So
+//! an operator on one machine of the cluster can operate all nodes even if requests from other machines are refused.
 
 use super::query::decoded;
 use super::wire::Reply;
@@ -34,12 +34,12 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// Timeout for receiving the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where orders are executed. It is empty until the node has started; the API is available before.
+/// Where requests are executed. It is empty until the node has started; the API is available before.
 #[derive(Clone, Default)]
 pub struct Operator(Arc<OnceLock<(ClusterRequests, NodeRequests)>>);
 
 impl Operator {
-    /// Enables the execution of orders.
+    /// Enables the execution of requests.
     pub fn open(&self, cluster: ClusterRequests, node: NodeRequests) {
         let _ = self.0.set((cluster, node));
     }
@@ -67,7 +67,7 @@ enum BodyRule {
     Required,
 }
 
-/// An order and where it is executed.
+/// A request and where it is executed.
 #[derive(Debug, PartialEq)]
 enum Command {
     Cluster(ClusterRequest),
@@ -76,7 +76,7 @@ enum Command {
 
 type Object = Map<String, Value>;
 
-/// Reads the order from the body.
+/// Reads the request from the body.
 type Reader = fn(&Object) -> Result<Command, Refusal>;
 
 /// One method of one endpoint.
@@ -202,7 +202,7 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
     (target_member.is_none() || verb.is_node_command()).then_some(verb)
 }
 
-/// `POST /upgrade`: `action` says which step.
+/// `POST /upgrade`: `action` selects the step.
 fn upgrade(body: &Object) -> Result<Command, Refusal> {
     let to = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
     let in_place = is_true(body, "in_place");
@@ -236,7 +236,7 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
     Ok(Command::Cluster(ClusterRequest::Upgrade(step)))
 }
 
-/// `POST /backup`: `action` says what to do; by default a backup is taken.
+/// `POST /backup`: `action` selects the operation; by default a backup is taken.
 fn backup(body: &Object) -> Result<Command, Refusal> {
     let request = match string(body, "action")?.as_deref() {
         None | Some("now") => BackupRequest::Backup {
@@ -255,7 +255,7 @@ fn backup(body: &Object) -> Result<Command, Refusal> {
     Ok(Command::Cluster(ClusterRequest::Backup(request)))
 }
 
-/// `POST /restore`: `action` says which step.
+/// `POST /restore`: `action` selects the step.
 fn restore(body: &Object) -> Result<Command, Refusal> {
     let start = |mode| {
         let timeline = positive(body, "timeline")?.map(Timeline);
@@ -360,7 +360,7 @@ fn switchover(body: &Object, failover: bool) -> Result<Command, Refusal> {
     })))
 }
 
-/// The member that the order names.
+/// The member that the request names.
 fn member_name(body: &Object) -> Result<String, Refusal> {
     string(body, "name")?.ok_or_else(|| refusal!(Invalid, "name is required and must specify a member"))
 }
@@ -407,7 +407,7 @@ fn target_member(path: &str) -> Option<(&str, &str)> {
 }
 
 impl Verb {
-    /// Whether the order is for a single node, not for the cluster.
+    /// Whether the request is for a single node, not for the cluster.
     pub(super) fn is_node_command(&self) -> bool {
         matches!(self.segment.as_str(), "restart" | "reload" | "reinitialize")
     }
@@ -456,7 +456,7 @@ impl Verb {
         Value::Object(body).to_string()
     }
 
-    /// Executes the order; returns its outcome and, for a configuration change, what changed.
+    /// Executes the request; returns its outcome and, for a configuration change, what changed.
     async fn execute(
         &self,
         operator: &Operator,
@@ -469,27 +469,27 @@ impl Verb {
             return Err(refusal!(Unavailable, "The node is still starting"));
         };
         match command {
-            Command::Cluster(order) => {
-                if let ClusterRequest::Configure { config, whole, .. } = order.clone() {
+            Command::Cluster(request) => {
+                if let ClusterRequest::Configure { config, whole, .. } = request.clone() {
                     let validated = node.ask(NodeRequest::ValidateConfig { config, whole }).await;
                     if validated.status != ResultCode::Done {
                         return Ok((validated, None));
                     }
                 }
                 let before = cluster.config();
-                let configures = matches!(order, ClusterRequest::Configure { .. });
-                let done = cluster.ask(order).await;
+                let configures = matches!(request, ClusterRequest::Configure { .. });
+                let done = cluster.ask(request).await;
                 if !(configures && done.json) {
                     return Ok((done, None));
                 }
                 let changed = config::difference(&before, &done.text);
                 Ok((done, Some(changed)))
             }
-            Command::Node(order) => {
+            Command::Node(request) => {
                 let member = target_member(head.uri.path()).map(|(name, _)| decoded(name));
                 let done = match member.filter(|name| name != me) {
-                    Some(name) => cluster.pass_on(&name, order).await,
-                    None => node.ask(order).await,
+                    Some(name) => cluster.pass_on(&name, request).await,
+                    None => node.ask(request).await,
                 };
                 Ok((done, None))
             }
@@ -523,7 +523,7 @@ impl Verb {
     }
 }
 
-/// The outcome of an order for programs: its status, and the procedure that it concerns with the revision that shows the change.
+/// The outcome of a request for programs: its status, and the procedure that it concerns with the revision that shows the change.
 fn outcome_headers(done: &RequestResult) -> HeaderMap {
     let mut headers = vec![(ResultCode::HEADER, done.status.to_string())];
     if let Some(id) = done.procedure {
@@ -537,7 +537,7 @@ fn outcome_headers(done: &RequestResult) -> HeaderMap {
     headers.into_iter().filter_map(valid).collect()
 }
 
-/// Adds the condition of the `If-Match` header to the order.
+/// Adds the condition of the `If-Match` header to the request.
 fn with_if_match(mut command: Command, headers: &HeaderMap) -> Result<Command, Refusal> {
     if let Some(tag) = headers.get(header::IF_MATCH) {
         let Command::Cluster(ClusterRequest::Configure { if_match, .. }) = &mut command else {
@@ -577,34 +577,34 @@ mod tests {
 
     #[test]
     fn request_bodies_are_parsed_into_commands() {
-        let switchover = |order| Ok(Command::Cluster(ClusterRequest::Switchover(order)));
+        let switchover = |request| Ok(Command::Cluster(ClusterRequest::Switchover(request)));
         let body = r#"{"leader": "a", "member": "b", "scheduled_at": "", "x": 1}"#;
-        let order = SwitchoverRequest {
+        let request = SwitchoverRequest {
             leader: Some("a".into()),
             candidate: Some("b".into()),
             ..SwitchoverRequest::default()
         };
-        assert_eq!(command("POST", "/switchover", body), switchover(order));
+        assert_eq!(command("POST", "/switchover", body), switchover(request));
         let body = r#"{"candidate": "b", "leader": null, "accept_data_loss": true}"#;
-        let order = SwitchoverRequest {
+        let request = SwitchoverRequest {
             failover: true,
             candidate: Some("b".into()),
             accept_data_loss: true,
             ..SwitchoverRequest::default()
         };
-        assert_eq!(command("POST", "/failover/x", body), switchover(order));
+        assert_eq!(command("POST", "/failover/x", body), switchover(request));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
             Err(refusal!(Invalid, "candidate must be a string, not 1"))
         );
-        let order = ClusterRequest::Configure {
+        let request = ClusterRequest::Configure {
             config: r#"{"ttl":21}"#.into(),
             whole: true,
             if_match: None,
         };
         assert_eq!(
             command("PUT", "/config", r#"{"ttl": 21}"#),
-            Ok(Command::Cluster(order))
+            Ok(Command::Cluster(request))
         );
         assert_eq!(
             command("POST", "/reload", ""),

@@ -189,25 +189,25 @@ pub async fn serve(
     operator: Operator,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<ApiHandle, ApiError> {
-    let (settings, settings_seen) = watch::channel(Arc::new(settings(&options)?));
+    let (settings, settings_rx) = watch::channel(Arc::new(settings(&options)?));
     let listeners = bind(&options.listen).await?;
     let addresses = addresses(&listeners);
     let data_dir = options.data_dir.as_deref();
     let local = data_dir.and_then(|dir| LocalSocket::open(dir, &options.identity.name));
-    let (resolved, resolved_seen) = watch::channel(Arc::default());
+    let (resolved, resolved_rx) = watch::channel(Arc::default());
     let stopped = watch::channel(false).0;
     let api = Arc::new(ApiState {
         streams: EventStreams::new(options.identity.clone(), facts.clone(), stopped.subscribe()),
         identity: options.identity,
         facts: facts.clone(),
         operator,
-        settings: settings_seen.clone(),
-        resolved: resolved_seen,
+        settings: settings_rx.clone(),
+        resolved: resolved_rx,
         opened: clock::now(),
         password_throttle: PasswordThrottle::default(),
         refusals: Throttle::default(),
         wrong_passwords: AtomicU64::default(),
-        refused_orders: AtomicU64::default(),
+        refused_requests: AtomicU64::default(),
     });
     let (reloads, requested) = mpsc::channel(1);
     let mut server = ApiServer {
@@ -229,7 +229,7 @@ pub async fn serve(
     tasks.spawn(async move {
         tokio::select! {
             () = server.run(requested, stop) => {}
-            () = resolve::refresh_addresses(settings_seen, facts, resolved) => {}
+            () = resolve::refresh_addresses(settings_rx, facts, resolved) => {}
         }
     });
     Ok(ApiHandle {
@@ -268,11 +268,11 @@ struct ApiServer {
 
 impl ApiServer {
     fn open(&mut self, listeners: Vec<TcpListener>) {
-        let (moved, moved_seen) = watch::channel(false);
+        let (moved, moved_rx) = watch::channel(false);
         let (port, free) = mpsc::channel(1);
         self.ports = addresses(&listeners).iter().map(SocketAddr::port).collect();
         for listener in listeners {
-            self.accept(Listener::Tcp(listener), moved_seen.clone(), port.clone());
+            self.accept(Listener::Tcp(listener), moved_rx.clone(), port.clone());
         }
         // Stops the previous accept loops; the new ones have a channel of their own.
         self.moved.send_replace(true);
@@ -387,7 +387,7 @@ struct ApiState {
     /// Keeps refused clients from flooding the log.
     refusals: Throttle,
     wrong_passwords: AtomicU64,
-    refused_orders: AtomicU64,
+    refused_requests: AtomicU64,
 }
 
 impl ApiState {
@@ -463,7 +463,7 @@ impl ApiState {
 
     /// Counts a refusal and logs it.
     fn note_refusal(&self, client: &Client, request: &Parts, refusal: &Reply) {
-        self.refused_orders.fetch_add(1, Ordering::Relaxed);
+        self.refused_requests.fetch_add(1, Ordering::Relaxed);
         if let Some(suppressed) = self.refusals.admit(&client.address.to_string()) {
             tracing::warn!(
                 suppressed,
@@ -492,7 +492,7 @@ impl ApiState {
         facts.mark_unchanged();
         let shown = async {
             if verb.is_node_command() {
-                // A node order shows after the next pass of the node loop.
+                // A node request shows after the next pass of the node loop.
                 let _ = facts.changed().await;
             }
             if let Some(revision) = self.operator.agreed() {
@@ -577,7 +577,7 @@ async fn respond(
         now: clock::now(),
         refused: Refused {
             passwords: api.wrong_passwords.load(Ordering::Relaxed),
-            orders: api.refused_orders.load(Ordering::Relaxed),
+            requests: api.refused_requests.load(Ordering::Relaxed),
         },
     };
     let reply = answer(&api_request, &api.identity, facts.as_deref());

@@ -56,13 +56,13 @@ fn options(listen: String) -> ApiOptions {
 }
 
 pub(super) async fn open(known: Option<Facts>) -> Open {
-    let (facts, seen) = watch::channel(known.map(Arc::new));
+    let (facts, facts_rx) = watch::channel(known.map(Arc::new));
     let (stop, stopped) = oneshot::channel();
     let stopped = async {
         let _ = stopped.await;
     };
     let listen = format!("{}:0", own_host());
-    let handle = serve(options(listen.clone()), seen, Operator::default(), stopped)
+    let handle = serve(options(listen.clone()), facts_rx, Operator::default(), stopped)
         .await
         .unwrap();
     Open {
@@ -272,10 +272,10 @@ async fn a_stalled_client_is_disconnected_while_others_are_served() {
 #[tokio::test]
 async fn a_port_in_use_is_one_clear_error() {
     let server = open(None).await;
-    let (_facts, seen) = watch::channel(None);
+    let (_facts, facts_rx) = watch::channel(None);
     let error = serve(
         options(server.address.to_string()),
-        seen,
+        facts_rx,
         Operator::default(),
         std::future::pending(),
     )
@@ -291,12 +291,12 @@ async fn a_port_in_use_is_one_clear_error() {
 
 #[tokio::test]
 async fn bad_addresses_and_headers_are_found_at_the_start() {
-    let (_facts, seen) = watch::channel(None);
+    let (_facts, facts_rx) = watch::channel(None);
     for listen in ["8008", "127.0.0.1:port", "192.0.2.1:0"] {
         assert!(
             serve(
                 options(listen.into()),
-                seen.clone(),
+                facts_rx.clone(),
                 Operator::default(),
                 std::future::pending()
             )
@@ -308,7 +308,7 @@ async fn bad_addresses_and_headers_are_found_at_the_start() {
     let mut odd = options("127.0.0.1:0".into());
     odd.extra_headers.push(("two words".into(), "x".into()));
     assert!(matches!(
-        serve(odd, seen, Operator::default(), std::future::pending())
+        serve(odd, facts_rx, Operator::default(), std::future::pending())
             .await
             .unwrap_err(),
         ApiError::Header { .. }
@@ -325,14 +325,14 @@ async fn stop_closes_the_port() {
     drop(idle);
 }
 
-/// An order with this header.
-fn order(header: &str) -> Vec<u8> {
+/// A request with this header.
+fn change_request(header: &str) -> Vec<u8> {
     format!("POST /reload HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n{header}\r\n").into_bytes()
 }
 
-/// Sends an order with this header; returns the status line and the body.
+/// Sends a request with this header; returns the status line and the body.
 async fn post(address: SocketAddr, header: &str) -> String {
-    exchange(address, &order(header)).await
+    exchange(address, &change_request(header)).await
 }
 
 #[tokio::test]
@@ -355,35 +355,35 @@ async fn unix_socket_clients_need_no_password() {
         access: Access::new(&rest(Some(credentials), &["192.0.2.1"])),
         ..options("127.0.0.1:0".to_owned())
     };
-    let (_facts, seen) = watch::channel(Some(Arc::new(facts_now())));
+    let (_facts, facts_rx) = watch::channel(Some(Arc::new(facts_now())));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async {
         let _ = stopped.await;
     };
     let operator = Operator::default;
-    let first = serve(strict.clone(), seen.clone(), operator(), stopped)
+    let first = serve(strict.clone(), facts_rx.clone(), operator(), stopped)
         .await
         .unwrap();
     // Another daemon with the same directory starts all the same, and leaves the socket to the first one.
-    let second = serve(strict.clone(), seen, operator(), std::future::pending())
+    let second = serve(strict.clone(), facts_rx, operator(), std::future::pending())
         .await
         .unwrap();
     drop(second);
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let ask = async |header| {
         let stream = connect_local(&dir, "node0").await.unwrap();
-        exchange_on(stream, &order(header)).await
+        exchange_on(stream, &change_request(header)).await
     };
     let taken = ask("").await;
     assert!(taken.ends_with("The node is still starting"), "{taken}");
     // What others are let in for by a web server on this machine is not an order of its root.
     assert!(ask("X-Forwarded-For: 192.0.2.1\r\n").await.contains(" 403 "));
     assert!(post(first.addresses()[0], "").await.contains(" 403 "));
-    let elsewhere = ApiOptions {
+    let other_address = ApiOptions {
         listen: format!("{}:0", own_host()),
         ..strict
     };
-    first.control().reload(elsewhere).await.unwrap();
+    first.control().reload(other_address).await.unwrap();
     assert_eq!(ask("").await.lines().next(), taken.lines().next());
     assert!(connect_local(&dir, "node1").await.is_err());
     stop.send(()).unwrap();
@@ -555,9 +555,9 @@ async fn the_listen_address_is_reloaded_while_a_request_is_in_progress() {
     assert!(TcpStream::connect(server.address).await.is_err());
 }
 
-/// A malformed order is refused before it is dispatched.
+/// A malformed request is refused before it is dispatched.
 #[tokio::test]
-async fn bodies_of_orders() {
+async fn malformed_bodies_are_refused() {
     let server = open(Some(facts_now())).await;
     let length = |body: &str| format!("Content-Length: {}\r\n", body.len());
     for (request, body, with_length, status) in [

@@ -37,11 +37,11 @@ pub(super) enum ConnectionPhase {
     Request,
     /// Sending events; lasts until the client disconnects or the API stops.
     Streaming,
-    /// Executing an order; lasts until the order is done.
+    /// Executing a request; lasts until the request is done.
     Executing,
     /// Closed at once, because too many newer connections are waiting.
     Evicted,
-    /// The order is done and the answer is being sent.
+    /// The request is done and the answer is being sent.
     Responding,
     /// The event stream has ended; a slow client has a moment to read the rest.
     Ended,

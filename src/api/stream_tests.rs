@@ -10,7 +10,7 @@ use tokio::time::timeout;
 /// A client of the event stream.
 struct EventClient {
     stream: TcpStream,
-    heard: String,
+    received: String,
 }
 
 impl EventClient {
@@ -19,18 +19,18 @@ impl EventClient {
         stream.write_all(&request("GET", "/ui/events")).await.unwrap();
         Self {
             stream,
-            heard: String::new(),
+            received: String::new(),
         }
     }
 
     /// Reads until `word` has occurred `times` times; false if the stream ends before.
-    async fn hears(&mut self, word: &str, times: usize) -> bool {
+    async fn receives(&mut self, word: &str, times: usize) -> bool {
         let read = async {
             let mut buffer = [0; 4096];
-            while self.heard.matches(word).count() < times {
+            while self.received.matches(word).count() < times {
                 match self.stream.read(&mut buffer).await {
                     Ok(0) | Err(_) => return false,
-                    Ok(count) => self.heard.push_str(&String::from_utf8_lossy(&buffer[..count])),
+                    Ok(count) => self.received.push_str(&String::from_utf8_lossy(&buffer[..count])),
                 }
             }
             true
@@ -73,23 +73,23 @@ async fn the_web_ui_is_served_with_security_headers() {
 async fn an_event_stream_reports_the_initial_state_and_every_change() {
     let server = open(None).await;
     let mut listener = EventClient::new(server.address).await;
-    assert!(listener.hears("\"starting\"", 1).await);
+    assert!(listener.receives("\"starting\"", 1).await);
     assert!(
-        listener.heard.contains("Content-Type: text/event-stream\r\n"),
+        listener.received.contains("Content-Type: text/event-stream\r\n"),
         "{}",
-        listener.heard
+        listener.received
     );
     let mut facts = facts_now();
     server
         .facts
         .send_replace(Some(std::sync::Arc::new(facts.clone())));
-    assert!(listener.hears("\"explain\"", 1).await);
+    assert!(listener.receives("\"explain\"", 1).await);
     facts.scope = "renamed".into();
     server.facts.send_replace(Some(std::sync::Arc::new(facts)));
-    assert!(listener.hears("\"renamed\"", 1).await);
+    assert!(listener.receives("\"renamed\"", 1).await);
     // Without changes, events are sent as a sign of life.
-    let before = listener.heard.matches("data: ").count();
-    assert!(listener.hears("data: ", before + 2).await);
+    let before = listener.received.matches("data: ").count();
+    assert!(listener.receives("data: ", before + 2).await);
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn event_streams_are_limited_and_do_not_block_health_checks() {
     let mut listeners = Vec::new();
     for _ in 0..MAX_STREAMS {
         let mut listener = EventClient::new(server.address).await;
-        assert!(listener.hears("data: ", 1).await);
+        assert!(listener.receives("data: ", 1).await);
         listeners.push(listener);
     }
     let refused = exchange(server.address, &request("GET", "/ui/events")).await;
@@ -111,7 +111,7 @@ async fn event_streams_are_limited_and_do_not_block_health_checks() {
     let freed = async {
         loop {
             let mut next = EventClient::new(server.address).await;
-            if next.hears("data: ", 1).await {
+            if next.receives("data: ", 1).await {
                 break;
             }
         }
@@ -123,10 +123,10 @@ async fn event_streams_are_limited_and_do_not_block_health_checks() {
 async fn server_shutdown_ends_event_streams_cleanly() {
     let server = open(Some(facts_now())).await;
     let mut listener = EventClient::new(server.address).await;
-    assert!(listener.hears("data: ", 1).await);
+    assert!(listener.receives("data: ", 1).await);
     server.stop.send(()).unwrap();
     timeout(DEADLINE, server.handle.closed()).await.unwrap();
-    assert!(!listener.hears("never said", 1).await);
+    assert!(!listener.receives("never said", 1).await);
     // The stream ended as a complete response and was not cut off.
-    assert!(listener.heard.ends_with("0\r\n\r\n"), "{}", listener.heard);
+    assert!(listener.received.ends_with("0\r\n\r\n"), "{}", listener.received);
 }

@@ -104,8 +104,8 @@ impl Authority {
     }
 
     async fn open_as(&self, options: ApiOptions) -> ApiHandle {
-        let (_, seen) = watch::channel(Some(Arc::new(facts(0))));
-        serve(options, seen, Operator::default(), std::future::pending())
+        let (_, facts_rx) = watch::channel(Some(Arc::new(facts(0))));
+        serve(options, facts_rx, Operator::default(), std::future::pending())
             .await
             .unwrap()
     }

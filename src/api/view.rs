@@ -20,12 +20,12 @@ impl<'a> View<'a> {
             return Some((&self.facts.report, self.now.since(self.facts.report.sent_at)));
         }
         let since_digest = self.now.since(self.facts.members_at);
-        let seen = self
+        let aged = self
             .facts
             .members
             .iter()
-            .find(|seen| *seen.report.member() == *name)?;
-        Some((&seen.report, seen.age_ms.saturating_add(since_digest)))
+            .find(|aged| *aged.report.member() == *name)?;
+        Some((&aged.report, aged.age_ms.saturating_add(since_digest)))
     }
 
     /// A member's newest report, if it is recent enough for the member to count as present.
@@ -36,7 +36,7 @@ impl<'a> View<'a> {
             .map(|(report, _)| report)
     }
 
-    /// Whether this member is the primary, as far as this node can tell now; during a pause nobody replaces it.
+    /// Whether this member is the primary, as far as this node can tell now; during a pause no node replaces it.
     pub(super) fn leads(&self, name: &MemberName) -> bool {
         let state = &self.facts.state;
         let holds = state.primacy.holder() == Some(name);
@@ -85,7 +85,7 @@ impl<'a> View<'a> {
             .map(|member| &member.info.tags)
     }
 
-    /// Whether no member can be relied on to be primary: nobody holds primacy, its holder is silent or reports that it has ended,
+    /// Whether no member can be relied on to be primary: no member is the primary, its holder is silent or reports that it has ended,
     /// or this node's facts are too old.
     pub(super) fn is_unlocked(&self) -> bool {
         let holds = |(name, epoch): (&MemberName, Epoch)| {

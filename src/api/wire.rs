@@ -68,7 +68,7 @@ impl Reply {
         Self::new(status, BodyKind::Message, text.to_owned())
     }
 
-    /// The outcome of an order.
+    /// The outcome of a request.
     pub fn done(done: RequestResult) -> Self {
         if done.json {
             Self::json(status_of(&done), spaced(done.text))

@@ -78,7 +78,7 @@ pub fn receive_with_fd(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control {
             for fd in fds {
-                // SAFETY: the kernel has just installed this descriptor for us; nobody else owns it.
+                // SAFETY: the kernel has just installed this descriptor for us; it has no other owner.
                 received = Some(unsafe { OwnedFd::from_raw_fd(fd) });
             }
         }
@@ -118,7 +118,7 @@ pub fn fork_single_threaded() -> io::Result<Fork> {
     }
 }
 
-/// Forks a process that is no child of this one but of this one's parent: its end is nobody's business here. For a
+/// Forks a process that is no child of this one but of this one's parent: this process need not reap it. For a
 /// process with one thread only, as [`fork_single_threaded`]; the child does nothing but execute.
 pub fn fork_sibling() -> io::Result<Fork> {
     require_single_thread()?;
@@ -236,7 +236,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    /// The same file, whoever owned it when.
+    /// The same file, regardless of its owner.
     pub fn same(&self, other: &Self) -> bool {
         self.device == other.device && self.inode == other.inode
     }
@@ -304,7 +304,7 @@ pub fn signal_process(process: BorrowedFd<'_>, pid: i32, signal: Signal) -> io::
 
 /// Opens a process by its number: the descriptor stays with this very process, and turns readable when it ends.
 pub fn open_process(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: takes numbers; a descriptor that is returned is new and belongs to nobody else.
+    // SAFETY: takes numbers; a descriptor that is returned is new and has no other owner.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     let fd = i32::try_from(fd).ok().filter(|fd| *fd >= 0);
     let fd = fd.ok_or_else(io::Error::last_os_error)?;
@@ -325,7 +325,7 @@ pub fn as_effective_user<T>(uid: u32, act: impl FnOnce() -> T) -> Option<T> {
     }
     let result = act();
     if !become_user(before) {
-        // The saved user may always be returned to; a thread that is somebody else must not go on.
+        // The saved user may always be returned to; a thread that remains another user must not continue.
         exit_now(1);
     }
     Some(result)
@@ -357,7 +357,7 @@ pub fn real_time(priority: i32) -> io::Result<()> {
     real_time_thread(0, priority)
 }
 
-/// What is lost where [`permits_real_time`] says no, and what to do.
+/// What is lost where [`permits_real_time`] is false, and what to do.
 pub const NO_REAL_TIME: &str = "real-time priority is not permitted, so leases are extended beyond ttl, up to maximum_ttl, to \
  avoid losing them under CPU load. Hint: for fast failover, grant the daemon CAP_SYS_NICE or set LimitRTPRIO=2 in its systemd unit";
 
@@ -393,7 +393,7 @@ pub fn real_time_threads(names: &[&str], priority: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// Frees a System V shared memory segment that nobody uses, if its number still is the one with this key. Returns how it began.
+/// Frees a System V shared memory segment that no process uses, if its number still is the one with this key. Returns how it began.
 pub fn free_shared_memory<const HEAD: usize>(key: i32, id: i32) -> Option<[u8; HEAD]> {
     let mut head = [0_u8; HEAD];
     // SAFETY: a zeroed shmid_ds is valid, and the kernel fills it in. The segment is read where it is mapped, as far as it is
@@ -418,7 +418,7 @@ pub fn free_shared_memory<const HEAD: usize>(key: i32, id: i32) -> Option<[u8; H
 
 /// Lets others run first; how much is the kernel's scale from 0 to 19.
 pub fn be_nice(by: i32) {
-    // SAFETY: takes a number. Its answer says nothing that anybody needs.
+    // SAFETY: takes a number. Its result is not needed.
     unsafe { libc::nice(by) };
 }
 
@@ -442,7 +442,7 @@ pub fn hurry() -> io::Result<()> {
 
 /// Gives this session as much of the processors as `nice -n -10` gives a process: where the kernel groups processes by
 /// session (sched(7), autogroup), `nice` counts within one group only, and each of PostgreSQL's backends is a group of its
-/// own. Only for the leader of a session: nobody else's shell runs before others because of us.
+/// own. Only for the leader of a session: the priority of a calling shell must not be raised.
 pub fn favour_session() -> io::Result<()> {
     if nix::unistd::getsid(None)? != nix::unistd::getpid() {
         return Ok(());
@@ -537,7 +537,7 @@ pub fn host_name(address: std::net::IpAddr) -> io::Result<Option<String>> {
     }
 }
 
-/// Somebody as the file system sees him.
+/// A user's identity for file access.
 #[derive(Debug)]
 pub struct FileUser {
     /// User.
@@ -548,7 +548,7 @@ pub struct FileUser {
     pub groups: Vec<u32>,
 }
 
-/// While this is there this thread is somebody else to the file system.
+/// While this exists, the thread accesses files as another user.
 #[derive(Debug)]
 pub struct FileUserHeld {
     before: FileUser,

@@ -76,7 +76,7 @@ impl Client {
         Err(CliError::Unreachable(failures))
     }
 
-    /// Fetches a document from one node, or says why that failed.
+    /// Fetches a document from one node, or explains why that failed.
     pub(super) async fn get_from(&self, url: &str, path: &str) -> Result<Value, RequestError> {
         self.read(url, path).await.map(|answer| answer.document)
     }

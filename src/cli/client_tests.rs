@@ -33,8 +33,8 @@ async fn server(tls: Option<TlsOptions>, known: bool) -> ApiHandle {
 }
 
 async fn open(options: ApiOptions, known: bool) -> ApiHandle {
-    let (_, seen) = watch::channel(known.then(|| Arc::new(facts(1))));
-    serve(options, seen, Operator::default(), std::future::pending())
+    let (_, facts_rx) = watch::channel(known.then(|| Arc::new(facts(1))));
+    serve(options, facts_rx, Operator::default(), std::future::pending())
         .await
         .unwrap()
 }
@@ -173,7 +173,7 @@ async fn clients_present_a_certificate_where_one_is_required() {
     );
 }
 
-/// On the node itself nobody needs the certificate that others must show.
+/// On the node itself no client needs the certificate that others must show.
 #[tokio::test]
 async fn the_local_daemon_is_reached_through_its_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
@@ -241,10 +241,10 @@ async fn errors_name_the_unusable_tls_file() {
     let dir = tempfile::tempdir().unwrap();
     let mut tls = certificate(dir.path());
     std::fs::write(dir.path().join("key.pem"), "no key").unwrap();
-    let (_, seen) = watch::channel(None);
+    let (_, facts_rx) = watch::channel(None);
     let error = serve(
         options(Some(tls)),
-        seen.clone(),
+        facts_rx.clone(),
         Operator::default(),
         std::future::pending(),
     )
@@ -260,7 +260,7 @@ async fn errors_name_the_unusable_tls_file() {
     tls.cafile = None;
     let error = serve(
         options(Some(tls)),
-        seen,
+        facts_rx,
         Operator::default(),
         std::future::pending(),
     )

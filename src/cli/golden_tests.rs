@@ -223,11 +223,12 @@ fn explanations() {
 
     let mut old = replica.clone();
     old.last_seen = Moment(NOW.0 - 1_700);
-    let said = explained(&old, None);
+    let output = explained(&old, None);
     assert!(
-        said.lines()
+        output
+            .lines()
             .any(|line| line.starts_with("Rule:") && line.ends_with(" (as of 1.7 s ago)")),
-        "{said}"
+        "{output}"
     );
 
     let mut lost = facts(2);
@@ -294,31 +295,32 @@ fn explanations_of_the_synchronous_set() {
             .map(|line| format!("{line}\n"))
             .collect::<String>()
     };
-    let mut told = String::new();
-    let mut tell = |title: &str, facts: &Facts| told.push_str(&format!("# {title}\n{}", lines(facts)));
-    tell("settled", &facts);
+    let mut transcript = String::new();
+    let mut record =
+        |title: &str, facts: &Facts| transcript.push_str(&format!("# {title}\n{}", lines(facts)));
+    record("settled", &facts);
     Arc::make_mut(&mut facts.members)[2].age_ms = 2_950;
-    tell("node2 is silent", &facts);
+    record("node2 is silent", &facts);
     let state = Arc::make_mut(&mut facts.state);
     let mut smaller = state.sync.quorums[0].clone();
     smaller.members.remove(&name(2));
     state.sync.quorums.push(smaller);
-    tell("node2 is being dropped", &facts);
+    record("node2 is being dropped", &facts);
     let state = Arc::make_mut(&mut facts.state);
     let quorum = state.sync.quorums.pop().unwrap();
     state.sync.quorums = vec![matriarch_core::cluster::Quorum::only(
         quorum.primary.clone(),
         quorum.copy,
     )];
-    tell("no standby is left", &facts);
+    record("no standby is left", &facts);
     Arc::make_mut(&mut facts.state).sync.quorums[0].count = 1;
-    tell("no standby is left, strict", &facts);
+    record("no standby is left, strict", &facts);
     Arc::make_mut(&mut facts.state).sync.quorums.clear();
-    tell("switched on, not in force", &facts);
+    record("switched on, not in force", &facts);
     Arc::make_mut(&mut facts.settings).synchronous_mode = SyncMode::Off;
     Arc::make_mut(&mut facts.state).sync.quorums = vec![quorum];
-    tell("being switched off", &facts);
-    recorded("src/cli/testdata/explain_sync.txt", &told);
+    record("being switched off", &facts);
+    recorded("src/cli/testdata/explain_sync.txt", &transcript);
 }
 
 #[test]

@@ -168,7 +168,7 @@ pub enum Command {
     FenceNotice(commands::fence_notice::SendFenceNotice),
 }
 
-/// A command that asks a cluster: which one may be said before the command or behind it.
+/// A command that asks a cluster: which one may be given before or after the command.
 #[derive(Args, Debug)]
 pub struct At<C: Args> {
     #[command(flatten)]

@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn merging_a_difference_does_not_reproduce_a_type_only_change() {
-        for (old, new, says) in [
+        for (old, new, is_expressible) in [
             (json!({"a": "20"}), json!({"a": 20}), false),
             (json!({"a": 21}), json!({"a": 20}), true),
             (json!({"a": 1}), json!({"a": {"b": 1}}), true),
@@ -150,7 +150,7 @@ mod tests {
             let old = map(old);
             let new = map(new);
             let merged = merged(&old, &difference(&old, &new)).unwrap();
-            assert_eq!(merged == new, says, "{old:?} {new:?}");
+            assert_eq!(merged == new, is_expressible, "{old:?} {new:?}");
         }
     }
 

@@ -46,8 +46,9 @@ fn switchover_prompts_for_all_missing_arguments() {
                 demoting current leader node0? [y/N]: ";
     assert!(shown.contains(last), "{shown}");
     assert_eq!(code, 0);
-    let order = json!({"leader": "node0", "candidate": "node2", "scheduled_at": "2099-01-01T00:00:00+00:00"});
-    assert_eq!(test_cluster.received()[0].body, order);
+    let expected_body =
+        json!({"leader": "node0", "candidate": "node2", "scheduled_at": "2099-01-01T00:00:00+00:00"});
+    assert_eq!(test_cluster.received()[0].body, expected_body);
 }
 
 #[test]
@@ -90,8 +91,8 @@ fn failover_to_a_node_that_may_lack_commits_needs_two_confirmations() {
     let (shown, code) = test_cluster.run(Matriarch, &["failover"], "node2\ny\ny\n");
     assert!(shown.contains("node2 is asynchronous"), "{shown}");
     assert_eq!((code, shown.matches("[y/N]").count()), (0, 2));
-    let order = json!({"candidate": "node2", "accept_data_loss": true});
-    assert_eq!(test_cluster.received()[0].body, order);
+    let expected_body = json!({"candidate": "node2", "accept_data_loss": true});
+    assert_eq!(test_cluster.received()[0].body, expected_body);
     let (shown, _) = test_cluster.run(Matriarch, &["failover", "--candidate", "node1"], "n\n");
     assert!(!shown.contains("asynchronous"), "{shown}");
 }

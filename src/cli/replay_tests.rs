@@ -267,8 +267,8 @@ fn switchovers(playback: &mut Playback) {
     }
     playback.replies(just_now, &[(200, "Successfully switched over to \"node1\"")]);
     let received = playback.next("switchover --leader node0 --candidate node1 --force");
-    let order = json!({"leader": "node0", "candidate": "node1"});
-    assert_eq!(asked(&received), [(0, "POST /switchover", &order)]);
+    let expected_body = json!({"leader": "node0", "candidate": "node1"});
+    assert_eq!(asked(&received), [(0, "POST /switchover", &expected_body)]);
     playback.responses(&handed_over("0/5000438"));
     playback.shows("list");
     let line = json!([[

@@ -158,8 +158,8 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
     }
     config.ssl_mode(login.ssl_mode);
     let authority = login.authority.as_deref();
-    let belief = authority.map_or(Verification::Anybody, |_| Verification::Named);
-    let tls = client_config(belief, authority, None).map_err(|why| failed(why.into()))?;
+    let verification = authority.map_or(Verification::Anybody, |_| Verification::Named);
+    let tls = client_config(verification, authority, None).map_err(|why| failed(why.into()))?;
     let reached = config.connect(MakeRustlsConnect::new(tls));
     let (client, connection) = match tokio::time::timeout(CONNECT, reached).await {
         Ok(Ok(pair)) => pair,
@@ -173,8 +173,13 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
 
 /// The server's message if there is one, else the whole chain of causes.
 fn describe(error: &tokio_postgres::Error) -> String {
-    if let Some(said) = error.as_db_error() {
-        return format!("{} {}: {}", said.code().code(), said.severity(), said.message());
+    if let Some(db_error) = error.as_db_error() {
+        return format!(
+            "{} {}: {}",
+            db_error.code().code(),
+            db_error.severity(),
+            db_error.message()
+        );
     }
     let mut text = error.to_string();
     let mut cause = std::error::Error::source(error);

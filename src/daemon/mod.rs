@@ -145,10 +145,10 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
         }
     }
     let certificates = Changes::since_now(&config);
-    let (facts, facts_seen) = watch::channel(None);
+    let (facts, facts_rx) = watch::channel(None);
     let (close, closed) = oneshot::channel::<()>();
     let operator = Operator::default();
-    let door = api::serve(api_options(&config), facts_seen, operator.clone(), async {
+    let door = api::serve(api_options(&config), facts_rx, operator.clone(), async {
         let _ = closed.await;
     })
     .await?;
@@ -386,20 +386,20 @@ async fn live(
     controls: Controls,
 ) -> Result<(), DaemonError> {
     let exe = binary()?;
-    let (state, state_seen) = watch::channel(Arc::new(State::default()));
-    let (settings, settings_seen) = watch::channel(Arc::new(Settings::default()));
+    let (state, state_rx) = watch::channel(Arc::new(State::default()));
+    let (settings, settings_rx) = watch::channel(Arc::new(Settings::default()));
     let (poke, poked) = watch::channel(0);
-    let (answer, answer_seen) = watch::channel(LeaderAnswer::default());
-    let (urgent, urgent_seen) = watch::channel(0);
+    let (answer, answer_rx) = watch::channel(LeaderAnswer::default());
+    let (urgent, urgent_rx) = watch::channel(0);
     let member_reports = Arc::new(MemberReports::default());
     let (tally, proxy) = watch::channel(None);
     let (lives, proxy_lives) = watch::channel(false);
-    let (hold, hold_seen) = watch::channel(vip::Hold::default());
+    let (hold, hold_rx) = watch::channel(vip::Hold::default());
     let vip_lease = Arc::new(VipLease::default());
     let peer_service = Arc::new(PeerService::new(
         member_reports.clone(),
-        state_seen.clone(),
-        settings_seen.clone(),
+        state_rx.clone(),
+        settings_rx.clone(),
         poke.clone(),
     ));
     // Data that once belonged to a group never forms another one, even if the Raft directory is empty.
@@ -423,22 +423,22 @@ async fn live(
     } else {
         tracing::warn!("{}", sys::NO_REAL_TIME);
     }
-    let orders = ClusterRequests {
+    let cluster_requests = ClusterRequests {
         group: group.clone(),
         reports: member_reports.clone(),
-        state: state_seen.clone(),
-        settings: settings_seen.clone(),
+        state: state_rx.clone(),
+        settings: settings_rx.clone(),
     };
     let (node_requests, asked) = crate::leader::node_requests::channel();
     peer_service.open(
         group.clone(),
-        orders.clone(),
+        cluster_requests.clone(),
         ForwardedRequests::new(node_requests.clone()),
     );
     if let Some(ops) = &ops {
-        ops.target.open(orders.clone());
+        ops.target.open(cluster_requests.clone());
     }
-    controls.operator.open(orders, node_requests);
+    controls.operator.open(cluster_requests, node_requests);
     let held_lease = Arc::new(HeldLease::new(guard, clock::now()));
     let renewal = controls.renewal;
     let doors = Reload {
@@ -447,15 +447,15 @@ async fn live(
         journal: controls.journal,
     };
     let first = Report::first(crate::node::info(&config, group.id(), &ledger.1));
-    let (report, report_seen) = watch::channel(Arc::new(first));
+    let (report, report_rx) = watch::channel(Arc::new(first));
     let gate = peer_service.gate();
     let reporter = Reporter {
         group: group.clone(),
         peer_service,
-        report: report_seen,
-        urgent: urgent_seen,
+        report: report_rx,
+        urgent: urgent_rx,
         gate: gate.clone(),
-        settings: settings_seen.clone(),
+        settings: settings_rx.clone(),
         held_lease: held_lease.clone(),
         vip_lease: vip_lease.clone(),
         lateness: Arc::new(Lateness::new(real_time)),
@@ -472,13 +472,13 @@ async fn live(
         };
         tokio::spawn(vip::keep(vip, until, facts.subscribe(), is_shut.clone(), hold))
     });
-    let (told, pgbouncer) = notify::start(
+    let (notify_tasks, pgbouncer) = notify::start(
         &config.notify,
         &config.raft.data_dir,
         &facts.subscribe(),
         &is_shut,
     );
-    let (certificates, certificates_seen) = watch::channel(Arc::default());
+    let (certificates, certificates_rx) = watch::channel(Arc::default());
     let certificates = CertificateWatch {
         changes: controls.certificates,
         renewal: renewal.clone(),
@@ -495,7 +495,7 @@ async fn live(
         config: renewal.watch(),
         facts: facts.subscribe(),
         postgres: ops.as_ref().map(|ops| ops.postgres.clone()),
-        certificates: certificates_seen.clone(),
+        certificates: certificates_rx.clone(),
         gate,
         tally,
         lives,
@@ -510,7 +510,7 @@ async fn live(
         exe,
         group: group.clone(),
         report: reporter.report.clone(),
-        settings: settings_seen.clone(),
+        settings: settings_rx.clone(),
     });
     let parts = NodeParts {
         config,
@@ -521,9 +521,9 @@ async fn live(
         group: group.clone(),
         member_reports: member_reports.clone(),
         held_lease,
-        state: state_seen.clone(),
-        settings: settings_seen.clone(),
-        answer: answer_seen,
+        state: state_rx.clone(),
+        settings: settings_rx.clone(),
+        answer: answer_rx,
         poke: poked,
         report,
         urgent,
@@ -532,24 +532,24 @@ async fn live(
         proxy_lives,
         proxy_pid,
         pgbouncer,
-        hold: hold_seen,
+        hold: hold_rx,
         vip_lease,
-        certificates: certificates_seen,
+        certificates: certificates_rx,
         facts,
     };
     let driver = Driver::new(parts);
     let mut tasks = vec![
-        speaker.spawn(leader::watch_state(member_reports.clone(), state_seen.clone())),
+        speaker.spawn(leader::watch_state(member_reports.clone(), state_rx.clone())),
         speaker.spawn(leader::watch_lead(member_reports.clone(), group.status())),
         speaker.spawn(leader::run(
             me,
             group.clone(),
             member_reports,
-            state_seen.clone(),
-            settings_seen,
+            state_rx.clone(),
+            settings_rx,
             poke,
         )),
-        speaker.spawn(leader::see_off(group.clone(), state_seen.clone())),
+        speaker.spawn(leader::see_off(group.clone(), state_rx.clone())),
         tokio::spawn(systemd::feed(reporter.held_lease.clone())),
         speaker.spawn(reporter.run()),
         tokio::spawn(doors.follow(renewal.watch())),
@@ -569,11 +569,11 @@ async fn live(
     }
     let _ = shut.send(true);
     let closing = async {
-        for task in address.into_iter().chain(told) {
+        for task in address.into_iter().chain(notify_tasks) {
             let _ = task.await;
         }
     };
-    let paused = state_seen.latest().pause.is_on();
+    let paused = state_rx.latest().pause.is_on();
     // Concurrently: the virtual IP stays until the proxy has closed its connections.
     let _ = tokio::join!(
         tokio::time::timeout(CLOSE_DEADLINE, closing),

@@ -24,7 +24,7 @@ impl Reload {
         }
     }
 
-    /// Reconfigures each component; one that fails keeps its configuration, and the log says why.
+    /// Reconfigures each component; one that fails keeps its configuration, and the log explains why.
     async fn change(&self, config: &Config) {
         let journal = self.journal.clone();
         let log = config.log.clone();

@@ -23,19 +23,19 @@ pub(crate) fn throttle_restart(started: Moment) {
 
 /// The REST API is open.
 pub(crate) fn ready() {
-    tell(&[NotifyState::Ready, NotifyState::MainPid(std::process::id())]);
+    send(&[NotifyState::Ready, NotifyState::MainPid(std::process::id())]);
 }
 
 /// The node file is being read again; [`ready`] follows.
 pub(crate) fn reloading() {
     let now = NotifyState::monotonic_usec_now();
     let states: Vec<_> = std::iter::once(NotifyState::Reloading).chain(now.ok()).collect();
-    tell(&states);
+    send(&states);
 }
 
 /// PostgreSQL is being stopped.
 pub(crate) fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    send(&[NotifyState::Stopping]);
 }
 
 /// Feeds systemd's watchdog, if it is enabled, while the node loop runs; never ends.
@@ -48,12 +48,12 @@ pub(crate) async fn feed(held_lease: Arc<HeldLease>) {
     loop {
         if held_lease.may_report(clock::now()) {
             // A service manager that does not listen must not block a thread on which leases are renewed.
-            let _ = tokio::task::spawn_blocking(|| tell(&[NotifyState::Watchdog])).await;
+            let _ = tokio::task::spawn_blocking(|| send(&[NotifyState::Watchdog])).await;
         }
         tokio::time::sleep(pause).await;
     }
 }
 
-fn tell(states: &[NotifyState<'_>]) {
+fn send(states: &[NotifyState<'_>]) {
     let _ = sd_notify::notify(states);
 }

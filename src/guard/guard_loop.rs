@@ -285,9 +285,9 @@ impl GuardLoop {
                 self.update_watchdog(now);
                 Ok(0)
             }
-            RequestKind::Configure(orders) => {
-                self.fence_notifier.messenger = orders.messenger;
-                self.watchdog.order(orders.watchdog);
+            RequestKind::Configure(settings) => {
+                self.fence_notifier.messenger = settings.messenger;
+                self.watchdog.configure(settings.watchdog);
                 self.update_watchdog(now);
                 Ok(0)
             }

@@ -133,7 +133,7 @@ impl Guard {
         self.ask("start", RequestKind::Start(launch), START_MS).await
     }
 
-    /// Adopts a running postmaster that somebody else started in this data directory: it is watched, signalled and fenced
+    /// Adopts a running postmaster that another program started in this data directory: it is watched, signalled and fenced
     /// like one that the guard started. But it is not the guard's child, so it does not die with the guard.
     pub async fn adopt(&self, pid: i32, data_dir: PathBuf) -> Result<(), GuardError> {
         let adoption = Adoption { pid, data_dir };
@@ -164,14 +164,14 @@ impl Guard {
             .map(drop)
     }
 
-    /// Replaces the standing orders; a new guard needs them again.
+    /// Replaces the guard's settings; a new guard needs them again.
     pub async fn order(
         &self,
         messenger: Option<Messenger>,
         watchdog: Option<WatchdogOrder>,
     ) -> Result<(), GuardError> {
-        let orders = Settings { messenger, watchdog };
-        self.ask("order", RequestKind::Configure(orders), QUICK_MS)
+        let settings = Settings { messenger, watchdog };
+        self.ask("order", RequestKind::Configure(settings), QUICK_MS)
             .await
             .map(drop)
     }
@@ -269,9 +269,10 @@ mod tests {
             epoch: None,
         };
         let own = User::from_uid(Uid::effective()).unwrap().unwrap().dir;
-        let told = prepare_launch(spec(), Some(OsStr::new("/nonexistent"))).unwrap();
+        let prepared = prepare_launch(spec(), Some(OsStr::new("/nonexistent"))).unwrap();
         assert!(
-            told.spec
+            prepared
+                .spec
                 .env
                 .contains(&("HOME".to_owned(), own.display().to_string()))
         );

@@ -13,12 +13,12 @@
 //!                                              |    |- launch       fork, exec
 //!                                              |    '- sweep        find and kill
 //!                                              |- Watchdog          the device, fed while the lease is valid
-//!                                              '- FenceNotifier     tells the peers when the daemon cannot
+//!                                              '- FenceNotifier     notifies the peers when the daemon cannot
 //! ```
 //!
 //! **The fence.** From deadline - 300 ms the guard sends SIGQUIT, from deadline - 150 ms SIGKILL, to the postmaster, to the
 //! guard's children (it is the subreaper of all orphans) and to every process named or executed as `postgres` whose working
-//! directory is the data directory, so also to a PostgreSQL that somebody else started. The fence is complete when all are
+//! directory is the data directory, so also to a PostgreSQL that another program started. The fence is complete when all are
 //! reaped or gone, checked twice; only then is the epoch `fenced`. A fence that has begun is never undone: later extensions
 //! are ignored, and [`Guard::arm`] returns `Fenced` for that epoch and all older ones for ever. The code path of the fence
 //! allocates nothing, opens no file outside `/proc`, writes nothing that could block, and does not serve the daemon
@@ -35,17 +35,17 @@
 //!   that is done. PostgreSQL's logging collector has 100 ms to write the last messages.
 //! - The postmaster dies with its guard (SIGQUIT by parent-death signal). A daemon that connects to a new guard then
 //!   requests `kill_all`, which proves that nothing is left.
-//! - An adopted postmaster (started by somebody else before this node) is treated like a child with one exception: until its
+//! - An adopted postmaster (started by another program before this node) is treated like a child with one exception: until its
 //!   first restart under the guard, it survives its deadline if guard and daemon are killed together.
 //!
 //! **Notification.** The leader must learn of a fence. If the daemon does not acknowledge it within 30 ms, or no daemon is
-//! connected, the guard starts a messenger program that tells the peers (`messenger`). It is a sibling, not a child, of the
+//! connected, the guard starts a messenger program that notifies the peers (`messenger`). It is a sibling, not a child, of the
 //! guard. What it needs is in the orders that the daemon renews while it runs.
 //!
 //! **The watchdog** is fed on every tick while the lease is valid, never when its timeout would outlast the lease, and
 //! disarmed only when no process is left (`watchdog`). It is not fed during a fence.
 //!
-//! **Disarming** is for a standby and for a stopped PostgreSQL. The guard cannot tell a primary from a standby and obeys,
+//! **Disarming** is for a standby and for a stopped PostgreSQL. The guard cannot tell a primary from a standby and complies,
 //! unless the fence has begun.
 //!
 //! **Release.** A daemon that is stopped while the cluster is paused leaves PostgreSQL running, perhaps for another program

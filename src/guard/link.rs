@@ -32,7 +32,7 @@ pub(super) struct Call {
     pub(super) answer: oneshot::Sender<Result<i32, GuardError>>,
 }
 
-/// Connects to a guard, then keeps the connection in a task that ends when all handles are dropped or the guard was told to
+/// Connects to a guard, then keeps the connection in a task that ends when all handles are dropped or the guard was asked to
 /// quit.
 pub(super) async fn begin(
     options: GuardOptions,

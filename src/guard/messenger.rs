@@ -11,7 +11,7 @@ use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
-/// A running daemon acknowledges the fence within this time, in milliseconds. If it is only late, the peers are told twice; if it
+/// A running daemon acknowledges the fence within this time, in milliseconds. If it is only late, the peers are notified twice; if it
 /// hangs, clients wait for this.
 const DAEMON_MS: u64 = 30;
 /// The time between two checks whether it has, in milliseconds.

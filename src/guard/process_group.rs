@@ -149,7 +149,7 @@ impl ProcessGroup {
         }
     }
 
-    /// Adopts a postmaster that somebody else started in this directory.
+    /// Adopts a postmaster that another program started in this directory.
     pub(super) fn adopt(&mut self, pid: i32, dir: &Path) -> Result<(), Refusal> {
         if let Some(pid) = self.postmaster {
             return Err(Refusal::Running(pid));

@@ -276,12 +276,12 @@ mod tests {
         assert_eq!(scanner.scan(&filter, None).unwrap(), 0);
 
         let mut operator = sleeper(dir.path(), "sleep");
-        let mut elsewhere = sleeper(other.path(), "postgres");
+        let mut other_cluster = sleeper(other.path(), "postgres");
         let mut orphan = sleeper(dir.path(), "postgres");
         assert_eq!(scanner.scan(&filter, Some(Signal::SIGKILL)).unwrap(), 1);
         assert!(!orphan.wait().unwrap().success());
         assert_eq!(scanner.scan(&filter, None).unwrap(), 0);
-        for innocent in [&mut operator, &mut elsewhere] {
+        for innocent in [&mut operator, &mut other_cluster] {
             assert!(innocent.try_wait().unwrap().is_none());
             innocent.kill().unwrap();
             innocent.wait().unwrap();

@@ -31,7 +31,7 @@ const RENEWED_MS: u64 = 500;
 /// The guard's watchdog.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
-    order: Option<WatchdogOrder>,
+    config: Option<WatchdogOrder>,
     open: Option<Open>,
     /// The latest deadline.
     until: Moment,
@@ -64,18 +64,21 @@ fn timeout_s(ttl_ms: u64, safety_margin_s: i64) -> Option<u32> {
 }
 
 impl Watchdog {
-    /// Replaces the order; an open device of another order is disarmed.
-    pub(super) fn order(&mut self, order: Option<WatchdogOrder>) {
-        let place =
-            |order: &Option<WatchdogOrder>| order.as_ref().map(|order| (order.device.clone(), order.driver));
-        if place(&self.order) != place(&order) {
+    /// Replaces the configuration; an open device of another one is disarmed.
+    pub(super) fn configure(&mut self, config: Option<WatchdogOrder>) {
+        let place = |config: &Option<WatchdogOrder>| {
+            config
+                .as_ref()
+                .map(|config| (config.device.clone(), config.driver))
+        };
+        if place(&self.config) != place(&config) {
             self.disarm();
         }
-        if self.order != order {
+        if self.config != config {
             self.fault = None;
             self.tried_at = None;
         }
-        self.order = order;
+        self.config = config;
     }
 
     /// The state of the watchdog.
@@ -91,13 +94,13 @@ impl Watchdog {
 
     /// Why no primary may start now; `None` if it may.
     pub(super) fn refusal(&self) -> Option<String> {
-        let order = self.order.as_ref().filter(|order| order.required)?;
+        let config = self.config.as_ref().filter(|config| config.required)?;
         let why = match self.state() {
             WatchdogState::Armed { .. } => return None,
             WatchdogState::Unusable(fault) => fault.to_string(),
             WatchdogState::Off => "not armed".to_owned(),
         };
-        Some(format!("watchdog {}: {why}", order.device.display()))
+        Some(format!("watchdog {}: {why}", config.device.display()))
     }
 
     /// Opens, feeds or disarms the device; must not be called during a fence. `settled` means that no process is left for
@@ -121,15 +124,18 @@ impl Watchdog {
         if self.open.is_some() {
             return;
         }
-        let Some(order) = &self.order else { return };
-        if let Ok(device) = open(order) {
+        let Some(config) = &self.config else { return };
+        if let Ok(device) = open(config) {
             let _ = nix::unistd::write(&device, b"V");
         }
     }
 
     fn arm(&mut self, now: Moment) {
-        let Some(order) = &self.order else { return };
-        if self.open.as_ref().is_some_and(|open| open.ttl_ms == order.ttl_ms)
+        let Some(config) = &self.config else { return };
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|open| open.ttl_ms == config.ttl_ms)
             || self.tried_at.is_some_and(|at| now.since(at) < RETRY_MS)
         {
             return;
@@ -137,14 +143,14 @@ impl Watchdog {
         self.tried_at = Some(now);
         let opened = match self.open.take() {
             Some(open) => Ok(open.device),
-            None => open(order).map_err(|errno| WatchdogFault::Open(errno as i32)),
+            None => open(config).map_err(|errno| WatchdogFault::Open(errno as i32)),
         };
-        let armed = opened.and_then(|device| match set_timeout(order, &device) {
+        let armed = opened.and_then(|device| match set_timeout(config, &device) {
             Ok(timeout_s) => Ok(Open {
                 device,
                 timeout_s,
                 fed_at: Moment(0),
-                ttl_ms: order.ttl_ms,
+                ttl_ms: config.ttl_ms,
             }),
             Err(fault) => {
                 // Opening the device has started it.
@@ -157,7 +163,7 @@ impl Watchdog {
             Ok(open) => {
                 say(format_args!(
                     "watchdog {} is armed: the machine is reset after {} s without a keepalive",
-                    order.device.display(),
+                    config.device.display(),
                     open.timeout_s
                 ));
                 self.open = Some(open);
@@ -167,7 +173,7 @@ impl Watchdog {
             Err(fault) => {
                 self.fault = Some(fault);
                 if before != self.fault {
-                    say(format_args!("watchdog {}: {fault}", order.device.display()));
+                    say(format_args!("watchdog {}: {fault}", config.device.display()));
                 }
             }
         }
@@ -201,16 +207,16 @@ impl Watchdog {
 }
 
 /// Opens the device without blocking: a pipe without a reader is an error.
-fn open(order: &WatchdogOrder) -> nix::Result<OwnedFd> {
+fn open(config: &WatchdogOrder) -> nix::Result<OwnedFd> {
     let flags = OFlag::O_WRONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC | OFlag::O_NOCTTY;
-    nix::fcntl::open(&order.device, flags, Mode::empty())
+    nix::fcntl::open(&config.device, flags, Mode::empty())
 }
 
 /// Sets the device's timeout, or checks whether its fixed timeout fits; returns the timeout in seconds.
-fn set_timeout(order: &WatchdogOrder, device: &OwnedFd) -> Result<u32, WatchdogFault> {
+fn set_timeout(config: &WatchdogOrder, device: &OwnedFd) -> Result<u32, WatchdogFault> {
     let wished =
-        timeout_s(order.ttl_ms, order.safety_margin_s).ok_or(WatchdogFault::TtlTooShort(order.ttl_ms))?;
-    if order.driver == WatchdogDriver::Testing {
+        timeout_s(config.ttl_ms, config.safety_margin_s).ok_or(WatchdogFault::TtlTooShort(config.ttl_ms))?;
+    if config.driver == WatchdogDriver::Testing {
         let mut line = [0; 32];
         let mut rest = line.as_mut_slice();
         let written = writeln!(rest, "Ctimeout={wished}").map(|()| rest.len());
@@ -227,10 +233,10 @@ fn set_timeout(order: &WatchdogOrder, device: &OwnedFd) -> Result<u32, WatchdogF
         }
         Err(errno) => return Err(WatchdogFault::NoWatchdog(errno as i32)),
     };
-    let fits = timeout_s > 0 && u64::from(timeout_s) * 1000 <= order.ttl_ms.saturating_sub(RENEWED_MS);
+    let fits = timeout_s > 0 && u64::from(timeout_s) * 1000 <= config.ttl_ms.saturating_sub(RENEWED_MS);
     fits.then_some(timeout_s).ok_or(WatchdogFault::Timeout {
         timeout_s,
-        ttl_ms: order.ttl_ms,
+        ttl_ms: config.ttl_ms,
     })
 }
 
@@ -243,7 +249,7 @@ mod tests {
     use std::os::unix::fs::OpenOptionsExt;
     use std::path::{Path, PathBuf};
 
-    fn order(device: PathBuf, driver: WatchdogDriver) -> WatchdogOrder {
+    fn config(device: PathBuf, driver: WatchdogDriver) -> WatchdogOrder {
         WatchdogOrder {
             device,
             driver,
@@ -298,70 +304,70 @@ mod tests {
 
     #[test]
     fn the_watchdog_is_pinged_during_the_lease_and_disarmed_when_no_process_remains() {
-        let mut kennel = WatchdogDevice::new();
-        let mut dog = Watchdog::default();
-        dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));
-        assert_eq!(kennel.read(), "", "nothing is opened before a deadline stands");
-        assert!(dog.refusal().is_some());
-        dog.update(Moment(1000), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "Ctimeout=1\n1");
-        assert_eq!(dog.state(), WatchdogState::Armed { timeout_s: 1 });
-        assert_eq!(dog.refusal(), None);
-        dog.update(Moment(1100), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "1");
-        dog.update(Moment(2100), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "1", "what it gets now lasts until the lease ends");
-        dog.update(Moment(2101 + FEED_EVERY_MS), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "", "later it would outlast the lease");
-        dog.update(Moment(2300), Some(Moment(4000)), false);
-        assert_eq!(kennel.read(), "1", "renewed");
-        dog.update(Moment(2400), None, false);
-        assert_eq!(kennel.read(), "1", "backends are left: it stays armed");
-        dog.update(Moment(3200), None, false);
-        assert_eq!(kennel.read(), "", "and bites when they outlive the lease");
-        dog.update(Moment(3300), None, true);
-        assert_eq!(kennel.read(), "V");
-        assert_eq!(dog.state(), WatchdogState::Off);
+        let mut device = WatchdogDevice::new();
+        let mut watchdog = Watchdog::default();
+        watchdog.configure(Some(config(device.path(), WatchdogDriver::Testing)));
+        assert_eq!(device.read(), "", "nothing is opened before a deadline stands");
+        assert!(watchdog.refusal().is_some());
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
+        assert_eq!(watchdog.state(), WatchdogState::Armed { timeout_s: 1 });
+        assert_eq!(watchdog.refusal(), None);
+        watchdog.update(Moment(1100), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "1");
+        watchdog.update(Moment(2100), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "1", "what it gets now lasts until the lease ends");
+        watchdog.update(Moment(2101 + FEED_EVERY_MS), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "", "later it would outlast the lease");
+        watchdog.update(Moment(2300), Some(Moment(4000)), false);
+        assert_eq!(device.read(), "1", "renewed");
+        watchdog.update(Moment(2400), None, false);
+        assert_eq!(device.read(), "1", "backends are left: it stays armed");
+        watchdog.update(Moment(3200), None, false);
+        assert_eq!(device.read(), "", "and bites when they outlive the lease");
+        watchdog.update(Moment(3300), None, true);
+        assert_eq!(device.read(), "V");
+        assert_eq!(watchdog.state(), WatchdogState::Off);
     }
 
     #[test]
     fn the_watchdog_is_disarmed_while_paused() {
-        let mut kennel = WatchdogDevice::new();
-        let mut dog = Watchdog::default();
-        dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));
-        dog.update(Moment(1000), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "Ctimeout=1\n1");
-        dog.update(Moment(1100), Some(Moment(1000).plus(lease::ENDLESS_MS)), false);
-        assert_eq!(kennel.read(), "V");
-        dog.update(Moment(1200), Some(Moment(1000).plus(lease::ENDLESS_MS)), false);
-        assert_eq!(kennel.read(), "");
-        dog.update(Moment(1300), None, true);
-        dog.update(Moment(1400), Some(Moment(3400)), false);
-        assert_eq!(kennel.read(), "Ctimeout=1\n1");
+        let mut device = WatchdogDevice::new();
+        let mut watchdog = Watchdog::default();
+        watchdog.configure(Some(config(device.path(), WatchdogDriver::Testing)));
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
+        watchdog.update(Moment(1100), Some(Moment(1000).plus(lease::ENDLESS_MS)), false);
+        assert_eq!(device.read(), "V");
+        watchdog.update(Moment(1200), Some(Moment(1000).plus(lease::ENDLESS_MS)), false);
+        assert_eq!(device.read(), "");
+        watchdog.update(Moment(1300), None, true);
+        watchdog.update(Moment(1400), Some(Moment(3400)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
     }
 
     #[test]
     fn changing_the_ttl_changes_the_watchdog_timeout() {
-        let mut kennel = WatchdogDevice::new();
-        let mut dog = Watchdog::default();
-        let mut plan = order(kennel.path(), WatchdogDriver::Testing);
-        dog.order(Some(plan.clone()));
-        dog.update(Moment(1000), Some(Moment(3000)), false);
-        assert_eq!(kennel.read(), "Ctimeout=1\n1");
+        let mut device = WatchdogDevice::new();
+        let mut watchdog = Watchdog::default();
+        let mut plan = config(device.path(), WatchdogDriver::Testing);
+        watchdog.configure(Some(plan.clone()));
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
         plan.ttl_ms = 20_000;
-        dog.order(Some(plan));
-        dog.update(Moment(1100), Some(Moment(21_000)), false);
-        assert_eq!(kennel.read(), "Ctimeout=15\n1");
-        dog.order(None);
-        assert_eq!(kennel.read(), "V");
+        watchdog.configure(Some(plan));
+        watchdog.update(Moment(1100), Some(Moment(21_000)), false);
+        assert_eq!(device.read(), "Ctimeout=15\n1");
+        watchdog.configure(None);
+        assert_eq!(device.read(), "V");
     }
 
     fn fault(path: &Path) -> WatchdogState {
-        let mut dog = Watchdog::default();
-        dog.order(Some(order(path.to_owned(), WatchdogDriver::Kernel)));
-        dog.update(Moment(1000), Some(Moment(3000)), false);
-        assert!(dog.refusal().is_some());
-        dog.state()
+        let mut watchdog = Watchdog::default();
+        watchdog.configure(Some(config(path.to_owned(), WatchdogDriver::Kernel)));
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        assert!(watchdog.refusal().is_some());
+        watchdog.state()
     }
 
     #[test]
@@ -376,8 +382,8 @@ mod tests {
             fault(&dir.path().join("missing")),
             WatchdogState::Unusable(WatchdogFault::Open(libc::ENOENT))
         );
-        let kennel = WatchdogDevice::new();
-        assert_eq!(fault(&kennel.path()), none);
+        let device = WatchdogDevice::new();
+        assert_eq!(fault(&device.path()), none);
         let alone = WatchdogDevice::new();
         let path = alone.path();
         drop(alone.pipe);
@@ -394,24 +400,24 @@ mod tests {
 
     #[test]
     fn a_failed_watchdog_ping_is_reported_and_retried() {
-        let mut kennel = WatchdogDevice::new();
-        let mut dog = Watchdog::default();
-        dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));
-        dog.update(Moment(1000), Some(Moment(3000)), false);
-        let path = kennel.path();
-        kennel.pipe = File::open("/dev/null").unwrap();
+        let mut device = WatchdogDevice::new();
+        let mut watchdog = Watchdog::default();
+        watchdog.configure(Some(config(device.path(), WatchdogDriver::Testing)));
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        let path = device.path();
+        device.pipe = File::open("/dev/null").unwrap();
         // SIGPIPE is ignored by the test harness as the guard blocks it.
-        dog.update(Moment(1100), Some(Moment(3000)), false);
+        watchdog.update(Moment(1100), Some(Moment(3000)), false);
         assert_eq!(
-            dog.state(),
+            watchdog.state(),
             WatchdogState::Unusable(WatchdogFault::Feed(libc::EPIPE))
         );
-        kennel.pipe = File::options()
+        device.pipe = File::options()
             .read(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(path)
             .unwrap();
-        dog.update(Moment(1200), Some(Moment(3000)), false);
-        assert_eq!(dog.state(), WatchdogState::Armed { timeout_s: 1 });
+        watchdog.update(Moment(1200), Some(Moment(3000)), false);
+        assert_eq!(watchdog.state(), WatchdogState::Armed { timeout_s: 1 });
     }
 }

@@ -71,7 +71,7 @@ pub(super) enum RequestKind {
     Quit,
     /// Replace the settings.
     Configure(Settings),
-    /// Adopt a postmaster that somebody else started.
+    /// Adopt a postmaster that another program started.
     Adopt(Adoption),
     /// Stop controlling PostgreSQL until a daemon connects again.
     Release,
@@ -192,11 +192,11 @@ mod tests {
             r#""release""#
         );
         let state = r#"{"state":{"postmaster":7,"exits":1,"last_exit":9,"clean":false,"fencing":false,"fenced":2,"armed":[3,4000],"watchdog":"off","later":1}}"#;
-        let Event::State(told) = serde_json::from_str(state).unwrap() else {
+        let Event::State(parsed) = serde_json::from_str(state).unwrap() else {
             panic!()
         };
         assert_eq!(
-            (told.postmaster, told.fenced, told.armed),
+            (parsed.postmaster, parsed.fenced, parsed.armed),
             (Some(7), Some(Epoch(2)), Some((Epoch(3), Moment(4000))))
         );
         assert_eq!(

@@ -264,13 +264,13 @@ mod tests {
             config: format!(r#"{{"ttl":{ttl}}}"#),
             ..State::default()
         };
-        let seen = config::entity_tag(&state(20).config);
+        let current_tag = config::entity_tag(&state(20).config);
         for (if_match, now, allowed) in [
-            (seen.as_str(), 20, true),
-            (seen.as_str(), 21, false),
+            (current_tag.as_str(), 20, true),
+            (current_tag.as_str(), 21, false),
             ("*", 21, true),
-            (&format!("\"other\", {seen}"), 20, true),
-            (&format!("W/{seen}"), 20, false),
+            (&format!("\"other\", {current_tag}"), 20, true),
+            (&format!("W/{current_tag}"), 20, false),
         ] {
             let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), 0);
             assert_eq!(

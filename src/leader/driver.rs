@@ -76,7 +76,7 @@ pub async fn run(
         let caught_up = raft.peers_level.iter().filter(|(_, caught_up)| *caught_up);
         let caught_up: Vec<u64> = caught_up.map(|(id, _)| *id).filter(|id| *id != raft.id).collect();
         let holder = now.primacy.held().and_then(|(holder, _)| now.member(holder));
-        let seen = LeaderObservation {
+        let observation = LeaderObservation {
             me: &me,
             now: clock::now(),
             wall_ms: clock::wall_ms(),
@@ -86,7 +86,7 @@ pub async fn run(
             holder_refuses: holder.is_some_and(|holder| refusing.latest().contains(&holder.info.raft_id)),
             waiting: raft.waiting.as_deref().filter(|_| vote.is_none()),
         };
-        for action in core.step(judgement, &seen) {
+        for action in core.step(judgement, &observation) {
             match action {
                 Action::Reevaluate => {
                     reports.wake();

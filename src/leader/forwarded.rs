@@ -1,4 +1,4 @@
-//! Orders that one node carries out on behalf of another: sent through the peer port and polled until they are done.
+//! Requests that one node carries out on behalf of another: sent through the peer port and polled until they are done.
 //!
 //! ```text
 //!  API of node1 -> pass_on -> PeerMessage::Errand -> receive (node2) -> NodeRequests
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// An order that takes longer is answered with `UnderWay`.
+/// A request that takes longer is answered with `UnderWay`.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Deadline of one message and its answer.
 const MESSAGE: Duration = Duration::from_secs(8);
@@ -33,17 +33,17 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 /// How long an outcome is kept for further requests.
 const OUTCOME_KEPT: Duration = Duration::from_secs(120);
 
-/// Outcome of each order, by ticket.
+/// Outcome of each request, by ticket.
 type Outcomes = Arc<Mutex<HashMap<u64, watch::Receiver<Option<RequestResult>>>>>;
 
-/// Orders that this node received from others.
+/// Requests that this node received from others.
 pub struct ForwardedRequests {
     node: NodeRequests,
     open: Outcomes,
 }
 
 impl ForwardedRequests {
-    /// Creates an empty list; `node` carries the orders out.
+    /// Creates an empty list; `node` carries the requests out.
     pub fn new(node: NodeRequests) -> Self {
         Self {
             node,
@@ -51,9 +51,9 @@ impl ForwardedRequests {
         }
     }
 
-    /// Starts the order unless it was started before, and returns its outcome or `UnderWay`.
-    pub(super) async fn receive(&self, errand: ForwardedRequest) -> PeerReply {
-        let Some(mut done) = self.begun(errand) else {
+    /// Starts the request unless it was started before, and returns its outcome or `UnderWay`.
+    pub(super) async fn receive(&self, forwarded: ForwardedRequest) -> PeerReply {
+        let Some(mut done) = self.begun(forwarded) else {
             let why = "the daemon was restarted; the outcome of the request is unknown";
             return PeerReply::Done(RequestResult::text(ResultCode::Unknown, why));
         };
@@ -63,36 +63,36 @@ impl ForwardedRequests {
         }
     }
 
-    fn begun(&self, errand: ForwardedRequest) -> Option<watch::Receiver<Option<RequestResult>>> {
+    fn begun(&self, forwarded: ForwardedRequest) -> Option<watch::Receiver<Option<RequestResult>>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = open.get(&errand.ticket) {
+        if let Some(known) = open.get(&forwarded.ticket) {
             return Some(known.clone());
         }
-        if !errand.begins {
+        if !forwarded.begins {
             return None;
         }
         let (sender, done) = watch::channel(None);
-        open.insert(errand.ticket, done.clone());
+        open.insert(forwarded.ticket, done.clone());
         let node = self.node.clone();
         let all = self.open.clone();
         tokio::spawn(async move {
             // Pieces of files would fill the memory, and can be asked for again.
-            let is_kept = !matches!(errand.order, NodeRequest::ReadDifference { .. });
-            sender.send_replace(Some(node.ask(errand.order).await));
+            let is_kept = !matches!(forwarded.order, NodeRequest::ReadDifference { .. });
+            sender.send_replace(Some(node.ask(forwarded.order).await));
             if is_kept {
                 tokio::time::sleep(OUTCOME_KEPT).await;
             }
             all.lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .remove(&errand.ticket);
+                .remove(&forwarded.ticket);
         });
         Some(done)
     }
 }
 
 impl ClusterRequests {
-    /// Forwards an order to another member and returns its outcome.
-    pub async fn pass_on(&self, member: &str, order: NodeRequest) -> RequestResult {
+    /// Forwards a request to another member and returns its outcome.
+    pub async fn pass_on(&self, member: &str, request: NodeRequest) -> RequestResult {
         let state = self.state.latest();
         let Some(found) = state.member(&MemberName::from(member)) else {
             return refusal!(NotFound, "no member is named {member}").into();
@@ -109,20 +109,20 @@ impl ClusterRequests {
         };
         let id = found.info.raft_id;
         let mut begins = true;
-        let mut heard = clock::now();
+        let mut last_contact = clock::now();
         loop {
-            let errand = ForwardedRequest {
+            let forwarded = ForwardedRequest {
                 ticket,
                 begins,
-                order: order.clone(),
+                order: request.clone(),
             };
-            let message = envelope::seal(Kind::Message, &PeerMessage::Forwarded(Box::new(errand)));
+            let message = envelope::seal(Kind::Message, &PeerMessage::Forwarded(Box::new(forwarded)));
             let why = match self.group.ask(id, message, MESSAGE).await {
                 Ok(bytes) => match envelope::open::<PeerReply>(Kind::Reply, &bytes) {
                     Ok(PeerReply::Done(done)) => return done,
                     Ok(PeerReply::InProgress) => {
                         begins = false;
-                        heard = clock::now();
+                        last_contact = clock::now();
                         continue;
                     }
                     _ if begins => {
@@ -142,7 +142,7 @@ impl ClusterRequests {
                     why
                 }
             };
-            if clock::now().since(heard) > SILENCE_MS {
+            if clock::now().since(last_contact) > SILENCE_MS {
                 let (status, known) = if begins {
                     (ResultCode::Unavailable, "the request was not executed")
                 } else {

@@ -29,25 +29,32 @@ pub fn channel() -> (NodeRequests, mpsc::Receiver<PendingRequest>) {
 
 impl NodeRequests {
     /// Sends a request to the node loop and waits for its response.
-    pub async fn ask(&self, order: NodeRequest) -> RequestResult {
+    pub async fn ask(&self, request: NodeRequest) -> RequestResult {
         let (answer, answered) = oneshot::channel();
         let is_long = matches!(
-            order,
+            request,
             NodeRequest::Restart { .. }
                 | NodeRequest::ListBackups
                 | NodeRequest::FindLosses { .. }
                 | NodeRequest::CompareVersions
         );
-        if self.0.try_send(PendingRequest { order, answer }).is_err() {
+        if self
+            .0
+            .try_send(PendingRequest {
+                order: request,
+                answer,
+            })
+            .is_err()
+        {
             return refusal!(Unavailable, "this node is busy or stopping. Hint: try again").into();
         }
-        let said = if is_long {
+        let response = if is_long {
             Ok(answered.await)
         } else {
             tokio::time::timeout(ANSWERED, answered).await
         };
-        let said = said.ok().and_then(Result::ok);
+        let response = response.ok().and_then(Result::ok);
         let silent = "this node did not respond; the outcome of the request is unknown";
-        said.unwrap_or_else(|| RequestResult::text(ResultCode::Unknown, silent))
+        response.unwrap_or_else(|| RequestResult::text(ResultCode::Unknown, silent))
     }
 }

@@ -75,13 +75,13 @@ impl PeerService {
     }
 
     /// Connects the service to the Raft group, which can only be created after it. Until then nothing is answered.
-    pub fn open(&self, group: Group, orders: ClusterRequests, errands: ForwardedRequests) {
-        let _ = self.group.set((group, orders, errands));
+    pub fn open(&self, group: Group, requests: ClusterRequests, forwarded_requests: ForwardedRequests) {
+        let _ = self.group.set((group, requests, forwarded_requests));
     }
 
-    async fn execute(&self, order: &ClusterRequest) -> PeerReply {
+    async fn execute(&self, request: &ClusterRequest) -> PeerReply {
         let done = match self.group.get() {
-            Some((_, orders, _)) => orders.execute(order).await,
+            Some((_, requests, _)) => requests.execute(request).await,
             None => None,
         };
         done.map_or(PeerReply::NotLeader, PeerReply::Done)
@@ -145,9 +145,9 @@ impl PeerService {
     }
 }
 
-/// Describes an order for the log, without secrets.
-fn describe(order: &ClusterRequest) -> String {
-    match order {
+/// Describes a request for the log, without secrets.
+fn describe(request: &ClusterRequest) -> String {
+    match request {
         ClusterRequest::Configure { config, whole, .. } => {
             let verb = if *whole { "replace" } else { "change" };
             format!(
@@ -203,33 +203,34 @@ impl Inbox for PeerService {
                     self.poke.send_modify(|count| *count = count.wrapping_add(1));
                     PeerReply::Received
                 }
-                Ok(PeerMessage::Request(order)) => {
-                    let reply = self.execute(&order).await;
-                    if let (PeerReply::Done(done), false) = (&reply, *order == ClusterRequest::ReadRevision) {
+                Ok(PeerMessage::Request(request)) => {
+                    let reply = self.execute(&request).await;
+                    if let (PeerReply::Done(done), false) = (&reply, *request == ClusterRequest::ReadRevision)
+                    {
                         tracing::info!(
                             "request forwarded by {}: {}: {}",
                             from.name,
-                            describe(&order),
+                            describe(&request),
                             done.status.word()
                         );
                     }
                     reply
                 }
-                Ok(PeerMessage::Forwarded(errand)) => match self.group.get() {
-                    Some((_, _, errands)) => {
-                        if errand.begins
+                Ok(PeerMessage::Forwarded(forwarded)) => match self.group.get() {
+                    Some((_, _, forwarded_requests)) => {
+                        if forwarded.begins
                             && !matches!(
-                                errand.order,
+                                forwarded.order,
                                 matriarch_core::cluster::NodeRequest::ReadDifference { .. }
                             )
                         {
                             tracing::info!(
                                 "request forwarded by {}: {}",
                                 from.name,
-                                serde_json::to_string(&errand.order).unwrap_or_default()
+                                serde_json::to_string(&forwarded.order).unwrap_or_default()
                             );
                         }
-                        errands.receive(*errand).await
+                        forwarded_requests.receive(*forwarded).await
                     }
                     None => PeerReply::NotLeader,
                 },

@@ -22,7 +22,7 @@ pub(super) struct Node {
     pub(super) addr: String,
     pub(super) group: Group,
     pub(super) states: watch::Receiver<Arc<State>>,
-    pub(super) orders: ClusterRequests,
+    pub(super) requests: ClusterRequests,
     _dir: TempDir,
 }
 
@@ -30,10 +30,10 @@ impl Node {
     /// Waits until the node's Raft status satisfies `ready`.
     pub(super) async fn until(&self, what: &str, ready: impl FnMut(&Status) -> bool + Send) {
         let mut status = self.group.status();
-        let seen = timeout(PATIENCE, status.when(ready))
+        let reached = timeout(PATIENCE, status.when(ready))
             .await
-            .is_ok_and(|seen| seen.is_ok());
-        assert!(seen, "{}: waited in vain for {what}", self.addr);
+            .is_ok_and(|reached| reached.is_ok());
+        assert!(reached, "{}: waited in vain for {what}", self.addr);
     }
 
     fn leads(&self) -> bool {
@@ -76,8 +76,8 @@ pub(super) async fn group<I: Inbox>(count: usize, inbox: impl Fn() -> Arc<I>) ->
 async fn start<I: Inbox>(addr: &str, all: &[String], inbox: Arc<I>) -> Node {
     let dir = tempfile::tempdir().unwrap();
     let (state, states) = watch::channel(Arc::new(State::default()));
-    let (settings, settings_seen) = watch::channel(Arc::new(Settings::default()));
-    let told = matriarch_raft::Settings {
+    let (settings, settings_rx) = watch::channel(Arc::new(Settings::default()));
+    let raft_settings = matriarch_raft::Settings {
         cluster: "lead".to_owned(),
         name: addr.to_owned(),
         self_addr: addr.to_owned(),
@@ -91,16 +91,20 @@ async fn start<I: Inbox>(addr: &str, all: &[String], inbox: Arc<I>) -> Node {
         election_max_ms: 2_000,
         may_form: true,
     };
-    let starting = Group::start(told, Box::new(Replica::new(state, settings, true)), inbox);
+    let starting = Group::start(
+        raft_settings,
+        Box::new(Replica::new(state, settings, true)),
+        inbox,
+    );
     let group = timeout(PATIENCE, starting).await.expect("it starts").unwrap();
     let reports = Arc::new(MemberReports::default());
     Node {
         addr: addr.to_owned(),
-        orders: ClusterRequests {
+        requests: ClusterRequests {
             group: group.clone(),
             reports,
             state: states.clone(),
-            settings: settings_seen,
+            settings: settings_rx,
         },
         group,
         states,

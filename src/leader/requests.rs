@@ -1,4 +1,4 @@
-//! Operators' orders: forwarded at most once to the Raft leader, checked there against the agreed state, then
+//! Operators' requests: forwarded at most once to the Raft leader, checked there against the agreed state, then
 //! proposed.
 //!
 //! ```text
@@ -6,10 +6,10 @@
 //!            \--- another leads: PeerMessage::Request -> execute           /\------ again: something else was changed
 //! ```
 //!
-//! Invariants: an order is forwarded at most once, and repeated only if it certainly changed nothing. It is checked
-//! against a state that a quorum confirmed after the order arrived, so it sees every order answered before. Two
-//! orders that change the same thing are serialised by the revision: the second finds that its scope has changed and
-//! is answered 409. A change of something else is no conflict; the order is checked again.
+//! Invariants: a request is forwarded at most once, and repeated only if it certainly changed nothing. It is checked
+//! against a state that a quorum confirmed after the request arrived, so it sees every request answered before. Two
+//! requests that change the same thing are serialised by the revision: the second finds that its scope has changed and
+//! is answered 409. A change of something else is no conflict; the request is checked again.
 
 use super::configure::{configure, site};
 use super::driver::partners;
@@ -43,12 +43,12 @@ const CREATE_GROUP_MS: u64 = 15_000;
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// The leader needs one proposal (deadline 5 s) and one confirmation, and may first wait for a candidate.
 const FORWARD: Duration = Duration::from_secs(10);
-/// A change reaches the node that received the order within a heartbeat.
+/// A change reaches the node that received the request within a heartbeat.
 const APPLY_DEADLINE: Duration = Duration::from_secs(1);
-/// The order fails after this many concurrent changes in a row.
+/// The request fails after this many concurrent changes in a row.
 const ATTEMPTS: usize = 5;
 
-/// Carries out operators' orders; clones share the same state.
+/// Carries out operators' requests; clones share the same state.
 #[derive(Clone)]
 pub struct ClusterRequests {
     pub(crate) group: Group,
@@ -59,19 +59,19 @@ pub struct ClusterRequests {
 }
 
 impl ClusterRequests {
-    /// Carries out an order that this node's API received.
-    pub async fn ask(&self, order: ClusterRequest) -> RequestResult {
+    /// Carries out a request that this node's API received.
+    pub async fn ask(&self, request: ClusterRequest) -> RequestResult {
         let state = self.state.latest();
         let before = state.primacy.last().map(|(holder, _)| holder.clone());
-        let done = match &order {
+        let done = match &request {
             ClusterRequest::Bootstrap { without } if !self.group.status().latest().joined => {
-                self.create_group(&order, without).await
+                self.create_group(&request, without).await
             }
-            _ => self.send_to_leader(&order).await,
+            _ => self.send_to_leader(&request).await,
         };
         self.wait_until_applied(done.revision).await;
-        match &order {
-            // The switchover is recorded and under way. Its outcome is replicated, whoever leads by then.
+        match &request {
+            // The switchover is recorded and under way. Its outcome is replicated, whichever node leads by then.
             ClusterRequest::Switchover(asked)
                 if done.status == ResultCode::Accepted && asked.scheduled_at.is_none() =>
             {
@@ -81,16 +81,16 @@ impl ClusterRequests {
         }
     }
 
-    /// Creates a new Raft group if none is left. The others join and report what data they have; then the order is
+    /// Creates a new Raft group if none is left. The others join and report what data they have; then the request is
     /// processed like any other.
-    async fn create_group(&self, order: &ClusterRequest, without: &[String]) -> RequestResult {
+    async fn create_group(&self, request: &ClusterRequest, without: &[String]) -> RequestResult {
         let founds = match self.group.found_anew(without).await {
             Ok(founds) => founds,
             Err(why) => return RequestResult::text(ResultCode::NotPossible, why),
         };
         let until = clock::now().plus(CREATE_GROUP_MS);
         loop {
-            let done = self.send_to_leader(order).await;
+            let done = self.send_to_leader(request).await;
             let begun = self.state.latest().primacy.held().is_some();
             if done.status == ResultCode::Done || begun {
                 let text = if founds {
@@ -132,17 +132,17 @@ impl ClusterRequests {
         self.state.latest().revision
     }
 
-    /// A revision that includes every order answered before this call: reads from there on are linearizable (Raft
+    /// A revision that includes every request answered before this call: reads from there on are linearizable (Raft
     /// dissertation, section 6.4). `None` if no leader answers.
     pub async fn look(&self) -> Option<Revision> {
         let done = self.try_once(&ClusterRequest::ReadRevision).await?;
         (done.status == ResultCode::Done).then_some(done.revision)
     }
 
-    async fn send_to_leader(&self, order: &ClusterRequest) -> RequestResult {
+    async fn send_to_leader(&self, request: &ClusterRequest) -> RequestResult {
         let until = clock::now().plus(FIND_LEADER_MS);
         loop {
-            if let Some(done) = self.try_once(order).await {
+            if let Some(done) = self.try_once(request).await {
                 return done;
             }
             if clock::now() >= until {
@@ -152,15 +152,15 @@ impl ClusterRequests {
         }
     }
 
-    /// Sends the order to the leader once; `None` if it certainly changed nothing.
-    async fn try_once(&self, order: &ClusterRequest) -> Option<RequestResult> {
-        if let Some(done) = self.execute(order).await {
+    /// Sends the request to the leader once; `None` if it certainly changed nothing.
+    async fn try_once(&self, request: &ClusterRequest) -> Option<RequestResult> {
+        if let Some(done) = self.execute(request).await {
             return Some(done);
         }
         let me = self.group.id();
         let leader = self.group.status().latest().leader.as_ref().map(|peer| peer.id);
         let leader = leader.filter(|id| *id != me)?;
-        let message = envelope::seal(Kind::Message, &PeerMessage::Request(Box::new(order.clone())));
+        let message = envelope::seal(Kind::Message, &PeerMessage::Request(Box::new(request.clone())));
         match self
             .group
             .ask(
@@ -181,11 +181,11 @@ impl ClusterRequests {
         }
     }
 
-    /// Carries out an order if this node leads. `None` if it does not; then nothing was changed.
-    pub(super) async fn execute(&self, order: &ClusterRequest) -> Option<RequestResult> {
+    /// Carries out a request if this node leads. `None` if it does not; then nothing was changed.
+    pub(super) async fn execute(&self, request: &ClusterRequest) -> Option<RequestResult> {
         let mut scope: Option<Scope> = None;
         let received = clock::now();
-        let wait_ms = match order {
+        let wait_ms = match request {
             ClusterRequest::Site(_) => procedure::site_switch::UPSTREAM_SILENCE_MS,
             _ => CANDIDATE_WAIT_MS,
         };
@@ -196,11 +196,11 @@ impl ClusterRequests {
             self.group.confirm().await.ok()?;
             let state = self.state.latest();
             let settings = self.settings.latest();
-            let found = Scope::of(order, &state);
+            let found = Scope::of(request, &state);
             if scope.get_or_insert_with(|| found.clone()) != &found {
                 break;
             }
-            let (act, rule, reason, done) = match self.check(order, received, &state, &settings) {
+            let (act, rule, reason, done) = match self.check(request, received, &state, &settings) {
                 Err(refusal) if refusal.status.is_temporary() && clock::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                     continue;
@@ -243,7 +243,7 @@ impl ClusterRequests {
         )
     }
 
-    /// How long it may take until a member reports a probe that is newer than an order, ms.
+    /// How long it may take until a member reports a probe that is newer than a request, ms.
     fn fresh_report_ms(&self) -> u64 {
         3 * self.settings.latest().report_interval_ms
     }
@@ -257,10 +257,10 @@ impl ClusterRequests {
         envelope::open(Kind::Outcome, &bytes).map_err(|why| unknown(&why))
     }
 
-    /// Checks an order, in Patroni's order of checks, and decides what to propose.
+    /// Checks a request, in Patroni's order of checks, and decides what to propose.
     fn check(
         &self,
-        order: &ClusterRequest,
+        request: &ClusterRequest,
         received: Moment,
         state: &State,
         settings: &Settings,
@@ -282,7 +282,7 @@ impl ClusterRequests {
                 ))
             })
         };
-        match order {
+        match request {
             ClusterRequest::Configure {
                 config,
                 whole,
@@ -315,8 +315,8 @@ impl ClusterRequests {
             ClusterRequest::Bootstrap { without } => with_reports(&|view| bootstrap(view, without)),
             ClusterRequest::Site(request) => with_reports(&|view| site(*request, received, view)),
             ClusterRequest::ResumeBackups => super::configure::resume_backups(state),
-            ClusterRequest::Backup(order) => {
-                with_reports(&|view| Ok(procedure::backup::request(view, order)?.into()))
+            ClusterRequest::Backup(request) => {
+                with_reports(&|view| Ok(procedure::backup::request(view, request)?.into()))
             }
             ClusterRequest::Upgrade(step) => with_reports(&|view| Ok(upgrade::request(view, step)?.into())),
             ClusterRequest::RollingRestart { members, request } => {
@@ -358,7 +358,7 @@ fn unknown(why: &dyn std::fmt::Display) -> RequestResult {
     refusal!(Unknown, "the outcome of the request is unknown: {why}").into()
 }
 
-/// What an order changes: a concurrent change of the same scope is a conflict.
+/// What a request changes: a concurrent change of the same scope is a conflict.
 #[derive(Clone, PartialEq)]
 enum Scope {
     Config(String),
@@ -369,8 +369,8 @@ enum Scope {
 }
 
 impl Scope {
-    fn of(order: &ClusterRequest, state: &State) -> Self {
-        match order {
+    fn of(request: &ClusterRequest, state: &State) -> Self {
+        match request {
             ClusterRequest::Configure { .. } | ClusterRequest::Site(_) => Self::Config(state.config.clone()),
             ClusterRequest::Switchover(_) | ClusterRequest::CancelSwitchover => {
                 Self::Switchover(state.switchover.clone())

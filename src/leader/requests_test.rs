@@ -1,4 +1,4 @@
-//! Orders whose leader is lost: repeated with the next leader only if they certainly changed nothing.
+//! Requests whose leader is lost: repeated with the next leader only if they certainly changed nothing.
 
 use super::super::peers_test::{self, Node, PATIENCE};
 use super::*;
@@ -10,9 +10,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::timeout;
 
-/// Receives forwarded orders: carries them out as a node does, or never answers.
+/// Receives forwarded requests: carries them out as a node does, or never answers.
 struct TestInbox {
-    orders: OnceLock<ClusterRequests>,
+    requests: OnceLock<ClusterRequests>,
     answers: bool,
     taken: Arc<AtomicUsize>,
 }
@@ -21,37 +21,37 @@ impl Inbox for TestInbox {
     fn handle(&self, _: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
         Box::pin(async move {
             self.taken.fetch_add(1, Ordering::SeqCst);
-            let Ok(PeerMessage::Request(order)) = envelope::open(Kind::Message, &message) else {
+            let Ok(PeerMessage::Request(request)) = envelope::open(Kind::Message, &message) else {
                 panic!("only orders are sent here");
             };
             if !self.answers {
                 std::future::pending::<()>().await;
             }
-            let done = self.orders.get().unwrap().execute(&order).await;
+            let done = self.requests.get().unwrap().execute(&request).await;
             envelope::seal(Kind::Reply, &done.map_or(PeerReply::NotLeader, PeerReply::Done))
         })
     }
 }
 
-/// Three nodes, the leader first, and the number of orders that any of them received.
+/// Three nodes, the leader first, and the number of requests that any of them received.
 async fn trio(answers: bool) -> (Vec<Node>, Arc<AtomicUsize>) {
     let taken = Arc::new(AtomicUsize::new(0));
     let door = || {
         Arc::new(TestInbox {
-            orders: OnceLock::new(),
+            requests: OnceLock::new(),
             answers,
             taken: taken.clone(),
         })
     };
     let nodes = peers_test::group(3, door).await;
     let opened = nodes.into_iter().map(|(node, door)| {
-        assert!(door.orders.set(node.orders.clone()).is_ok());
+        assert!(door.requests.set(node.requests.clone()).is_ok());
         node
     });
     (opened.collect(), taken)
 }
 
-fn order() -> ClusterRequest {
+fn request() -> ClusterRequest {
     let member = "d".to_owned();
     ClusterRequest::Add { member }
 }
@@ -78,7 +78,7 @@ async fn a_request_that_did_not_reach_the_leader_is_handled_by_the_next_leader()
         let group = leader.group.clone();
         async move { group.close().await }
     });
-    // Not only the port: an order sent on a connection that is about to close has an unknown outcome.
+    // Not only the port: a request sent on a connection that is about to close has an unknown outcome.
     awaits("the leader's connections to close", async || {
         asked.group.is_refused_by(leader.group.id(), PATIENCE).await
     })
@@ -86,7 +86,7 @@ async fn a_request_that_did_not_reach_the_leader_is_handled_by_the_next_leader()
     let still = asked.group.status().latest().leader.clone();
     let gone = leader.group.id();
     assert_eq!(still.map(|peer| peer.id), Some(gone), "it is to be asked in vain");
-    let done = timeout(PATIENCE, asked.orders.ask(order()))
+    let done = timeout(PATIENCE, asked.requests.ask(request()))
         .await
         .expect("an answer");
     assert_eq!(done.http_status(), 200, "{}", done.text);
@@ -101,8 +101,8 @@ async fn a_request_that_may_have_reached_the_leader_is_not_retried() {
         panic!("three")
     };
     let asking = tokio::spawn({
-        let orders = asked.orders.clone();
-        async move { orders.ask(order()).await }
+        let requests = asked.requests.clone();
+        async move { requests.ask(request()).await }
     });
     awaits("the order to arrive", async || taken.load(Ordering::SeqCst) == 1).await;
     timeout(PATIENCE, leader.group.close()).await.expect("it closes");

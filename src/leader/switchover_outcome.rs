@@ -13,7 +13,7 @@ impl ClusterRequests {
     /// Waits until the switchover recorded at revision `asked` is over; `before` was the primary then.
     pub(super) async fn outcome(
         &self,
-        order: &SwitchoverRequest,
+        request: &SwitchoverRequest,
         before: Option<MemberName>,
         asked: Revision,
     ) -> RequestResult {
@@ -25,6 +25,6 @@ impl ClusterRequests {
             Ok(Ok(state)) => Some(state),
             _ => None,
         };
-        answer(order, before.as_ref(), settled.as_deref())
+        answer(request, before.as_ref(), settled.as_deref())
     }
 }

@@ -16,7 +16,7 @@
 //!   sent again after a second, with the state as it is then.
 //! - This node is reported down as soon as its gate closes, others when it is agreed that they are not the primary. The primary
 //!   is reported up once its gate is open, by itself and by every node that has received its report of that.
-//! - A node that has not heard from the group for one `ttl` reports only its own state.
+//! - A node that has had no contact with the group for one `ttl` reports only its own state.
 //! - A paused pooler is resumed when the primary serves again, when the stop is canceled, or after `MAX_PAUSE_MS`. If the
 //!   daemon is killed in between, a marker file beside the Raft log makes it resume the pooler at its next start.
 

@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(step(&mut state, None, Some(7), MAX_PAUSE_MS), "resume");
         assert_eq!(step(&mut state, None, Some(7), MAX_PAUSE_MS + 1), "");
         assert_eq!(step(&mut state, None, Some(8), MAX_PAUSE_MS + 2), "pause");
-        // A host that cannot be changed keeps nobody waiting either.
+        // A host that cannot be changed keeps no client waiting either.
         let stuck = state
             .clone()
             .next_command(&status(Some("b"), None), true, Moment(3 * MAX_PAUSE_MS));

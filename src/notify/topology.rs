@@ -47,8 +47,8 @@ impl WriterStatus {
                 (false, Some((_, epoch))) => facts
                     .members
                     .iter()
-                    .any(|seen| {
-                        let report = &seen.report;
+                    .any(|aged| {
+                        let report = &aged.report;
                         *report.member() == *name
                             && report.serves
                             && report.epoch_claim == EpochClaim::Holding { epoch }
@@ -114,7 +114,7 @@ mod tests {
     fn the_primary_uses_its_own_state_and_the_cluster_state_for_other_members() {
         let mut facts = facts(0);
         assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2");
-        // The lease has ended, and nothing was heard from the group for as long.
+        // The lease has ended, and nothing was received from the group for as long.
         assert_eq!(shown(&facts, NOW.plus(20_000)), "nobody serves; shut: node0");
         facts.gate_open = false;
         assert_eq!(shown(&facts, NOW), "nobody serves; shut: node0 node1 node2");

@@ -201,7 +201,7 @@ impl Authentication<'_> {
         let first = [PLAIN_SCRAM.as_bytes(), &[0], &length, first.as_bytes()].concat();
         self.answer_server(&first).await?;
         let asked = self.server_message(SASL_GOES_ON).await?;
-        let challenge = scram_client.hear(&asked)?.clone();
+        let challenge = scram_client.receive_challenge(&asked)?.clone();
         let proven = match proof {
             Some(proof) => proof,
             None => self.scram_with_client(&challenge).await?,

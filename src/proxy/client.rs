@@ -182,8 +182,8 @@ impl Handshake {
         let is_balancer = is_balancer(&self.options, self.client.from);
         match self.deadline.with(self.client.proxy_header(is_balancer)).await {
             // A loopback address is that of the balancer's machine.
-            Some(Some(said)) if !said.is_loopback() => {
-                self.client.from = said;
+            Some(Some(source)) if !source.is_loopback() => {
+                self.client.from = source;
                 self.client.is_local = false;
             }
             Some(_) => {}
@@ -385,9 +385,9 @@ impl HandshakeDeadline {
         }
     }
 
-    async fn with<T>(&self, said: impl Future<Output = Option<T>>) -> Option<T> {
+    async fn with<T>(&self, future: impl Future<Output = Option<T>>) -> Option<T> {
         let left = Duration::from_millis(self.until.since(clock::now()));
-        tokio::time::timeout(left, said).await.ok().flatten()
+        tokio::time::timeout(left, future).await.ok().flatten()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The proxy's end of the control socket: applies the daemon's orders and reports counters and events.
+//! The proxy's end of the control socket: applies the daemon's requests and reports counters and events.
 
 use super::commit_proof;
 use super::listener::{Listeners, Workers};
@@ -53,7 +53,7 @@ impl ControlLoop {
         }
     }
 
-    /// Runs until the proxy was told to stop and all sessions have ended, or until no daemon can find it again.
+    /// Runs until the proxy was asked to stop and all sessions have ended, or until no daemon can find it again.
     pub(crate) async fn run(mut self, socket: ControlSocket) -> io::Result<()> {
         let listener = UnixListener::from_std(socket.listener()?)?;
         let mut tick = tokio::time::interval(TICK);
@@ -68,8 +68,8 @@ impl ControlLoop {
                         self.accept_daemon(stream).await;
                     }
                 }
-                order = next_order(&mut self.connection) => match order {
-                    Ok(order) => self.apply(order).await,
+                request = next_request(&mut self.connection) => match request {
+                    Ok(request) => self.apply(request).await,
                     Err(_) => self.connection = None,
                 },
                 _ = tick.tick() => {
@@ -96,9 +96,9 @@ impl ControlLoop {
         .await;
     }
 
-    async fn apply(&mut self, order: Request) {
+    async fn apply(&mut self, request: Request) {
         self.proxy.note_daemon_message();
-        match order {
+        match request {
             Request::Options(options) => {
                 self.proxy.options.send_replace(Arc::new(*options));
                 self.reload().await;
@@ -186,8 +186,8 @@ impl ControlLoop {
     }
 }
 
-/// Reads the daemon's next order; pending forever without a daemon. Cancel-safe: a partly read line is kept.
-async fn next_order(connection: &mut Option<Channel>) -> io::Result<Request> {
+/// Reads the daemon's next request; pending forever without a daemon. Cancel-safe: a partly read line is kept.
+async fn next_request(connection: &mut Option<Channel>) -> io::Result<Request> {
     let Some(connection) = connection else {
         return std::future::pending().await;
     };

@@ -6,7 +6,7 @@
 //!   Facts --> routing (pure)
 //!             options, routes, lease
 //!                  v
-//!   ProxySupervisor <-- proxy.sock, JSON lines -->  ControlLoop      applies orders, reports counters
+//!   ProxySupervisor <-- proxy.sock, JSON lines -->  ControlLoop      applies requests, reports counters
 //!     starts it, reconnects to it                     |- Listeners   both ports, served by the first thread
 //!                                                     '- ProxyState  shared by all sessions
 //!

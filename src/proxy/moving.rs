@@ -124,7 +124,7 @@ pub(crate) enum MoveError {
     Fixed(Fixed),
 }
 
-/// Holds a session whose primary has shut its gate, and moves it if there is another primary. `demand` tells whether the client has
+/// Holds a session whose primary has shut its gate, and moves it if there is another primary. `demand` indicates whether the client has
 /// sent a request meanwhile.
 pub(crate) async fn move_session(
     proxy: Arc<ProxyState>,
@@ -195,10 +195,10 @@ async fn find_primary(
                     .filter(|early| now.epoch > old.epoch && now.next.as_ref() == Some(&early.endpoint))
                 {
                     // The scan then runs while the new primary waits for its standbys; its result is kept.
-                    let elsewhere = routes.when(|routes| routes.epoch != now.epoch);
+                    let rerouted = routes.when(|routes| routes.epoch != now.epoch);
                     tokio::select! {
                         _ = is_allowed(proxy, &early.endpoint, now.epoch, session) => {}
-                        _ = elsewhere => {}
+                        _ = rerouted => {}
                     }
                     if routes.latest_and_update() != now {
                         continue;
@@ -435,13 +435,13 @@ async fn prepare(
         verify(proxy, next, &login_attempt.stream, session).await?;
         Ok::<_, Option<LoginError>>(login_attempt)
     };
-    let elsewhere = routes.when(|routes| routes.rw.as_ref().or(routes.next.as_ref()) != Some(next));
+    let rerouted = routes.when(|routes| routes.rw.as_ref().or(routes.next.as_ref()) != Some(next));
     tokio::select! {
         logged_in = tokio::time::timeout(LOGIN_TIMEOUT, attempt) => Some(PreparedSession {
             endpoint: next.clone(),
             login_attempt: logged_in.ok()?.ok()?,
         }),
-        _ = elsewhere => None,
+        _ = rerouted => None,
     }
 }
 
@@ -526,19 +526,19 @@ impl LoginAttempt {
 
     /// Runs the log-in to its end; `None` if the session now waits at a standby.
     async fn drive(&mut self) -> Result<Option<BackendState>, Option<LoginError>> {
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         loop {
-            if heard.is_empty() {
-                heard.reserve(8 << 10);
-                if self.stream.read_buf(&mut heard).await.map_err(|_| None)? == 0 {
+            if received.is_empty() {
+                received.reserve(8 << 10);
+                if self.stream.read_buf(&mut received).await.map_err(|_| None)? == 0 {
                     return Err(None);
                 }
             }
-            let step = self.login.feed(&heard)?;
-            heard.clear();
+            let step = self.login.feed(&received)?;
+            received.clear();
             match step {
                 Step::More => {}
-                Step::Send(bytes) => heard = self.send(&bytes).await.map_err(|_| None)?,
+                Step::Send(bytes) => received = self.send(&bytes).await.map_err(|_| None)?,
                 Step::AwaitingPromotion => return Ok(None),
                 Step::Done(state) => return Ok(Some(state)),
             }
@@ -548,16 +548,16 @@ impl LoginAttempt {
     /// Sends all bytes and reads what the server answers meanwhile: the server may not read on before that.
     async fn send(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
-        let mut heard = Vec::new();
-        let mut saying = pin!(async {
+        let mut received = Vec::new();
+        let mut writing = pin!(async {
             writer.write_all(bytes).await?;
             writer.flush().await
         });
         loop {
             tokio::select! {
                 biased;
-                said = &mut saying => return said.map(|()| heard),
-                got = reader.read_buf(&mut heard) => if got? == 0 {
+                written = &mut writing => return written.map(|()| received),
+                got = reader.read_buf(&mut received) => if got? == 0 {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 },
             }

@@ -48,7 +48,7 @@ thread_local! {
 pub(crate) enum Suspension {
     /// Whether the commit is replicated; these bytes are held back until then.
     Proof(Pin<Box<dyn Future<Output = bool> + Send>>, Vec<u8>),
-    /// A move to another server. The sender tells the move of a request.
+    /// A move to another server. The sender notifies the move of a request.
     Move(Moving, watch::Sender<bool>),
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct ClientConnection {
     pub(crate) stream: Stream,
     /// What the session needs to log in at another server.
     pub(crate) identity: Option<Arc<Identity>>,
-    /// Set once the client has closed its sending side but still reads; `true` when the server has been told.
+    /// Set once the client has closed its sending side but still reads; `true` when the server has been notified.
     pub(crate) finished: Option<bool>,
 }
 
@@ -299,11 +299,11 @@ impl Relay {
         if matches!(self.suspension, Some(Suspension::Move(..))) {
             return self.fill_inbox(context);
         }
-        if let Some(told) = &mut self.client.finished {
-            if !*told {
+        if let Some(is_forwarded) = &mut self.client.finished {
+            if !*is_forwarded {
                 // If the shutdown fails the server is gone; what it has sent is still read to the end.
                 let _ = ready!(Pin::new(&mut self.server.stream).poll_shutdown(context));
-                *told = true;
+                *is_forwarded = true;
             }
             return Poll::Pending;
         }

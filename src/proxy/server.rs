@@ -71,7 +71,7 @@ pub(crate) struct ServerSearch<'a> {
     pub(crate) started_at: Moment,
 }
 
-/// Chooses the server for a client. Servers that have been tried in vain come last.
+/// Chooses the server for a client. Servers that have already failed come last.
 pub(crate) fn choose(
     routes: &Routes,
     options: &ProxyOptions,
@@ -231,7 +231,7 @@ impl ServerSearch<'_> {
     }
 }
 
-/// Connects to a server within a time limit. Encrypts if the client's connection is encrypted, or as `proxy.sslmode` says.
+/// Connects to a server within a time limit. Encrypts if the client's connection is encrypted, or as `proxy.sslmode` requires.
 pub(crate) async fn connect_tls(
     proxy: &ProxyState,
     endpoint: &Endpoint,

@@ -102,11 +102,11 @@ impl Relay {
     /// Why the session was not moved to the next primary; `None` if it ends for another reason.
     fn unmoved_reason(&self, end: End) -> Option<MoveError> {
         let epoch = self.server.epoch?;
-        let told = self.tracker.client_knows_end() && !self.has_terminated();
+        let client_knows_end = self.tracker.client_knows_end() && !self.has_terminated();
         let ends = match end {
             End::Deposed | End::Lost | End::InDoubt => true,
             // The server has sent a final error itself. If its gate is shut, it was shutting down.
-            End::Closed => told && !self.proxy.is_open(epoch),
+            End::Closed => client_knows_end && !self.proxy.is_open(epoch),
             _ => false,
         };
         ends.then(|| self.move_error())

@@ -246,7 +246,7 @@ pub(crate) struct ProxyState {
     signals: Mutex<HashMap<u64, Arc<SessionSignal>>>,
     next: AtomicU64,
     /// When the last message of the daemon arrived.
-    daemon_heard_at: AtomicU64,
+    daemon_contact_at: AtomicU64,
 }
 
 impl ProxyState {
@@ -318,12 +318,12 @@ impl ProxyState {
 
     /// Records that the daemon sent a message.
     pub(crate) fn note_daemon_message(&self) {
-        self.daemon_heard_at.store(clock::now().0, Ordering::Relaxed);
+        self.daemon_contact_at.store(clock::now().0, Ordering::Relaxed);
     }
 
     /// The time since the last message of the daemon, in milliseconds.
     pub(crate) fn daemon_silent_ms(&self) -> u64 {
-        clock::now().since(Moment(self.daemon_heard_at.load(Ordering::Relaxed)))
+        clock::now().since(Moment(self.daemon_contact_at.load(Ordering::Relaxed)))
     }
 
     /// Reports a message to the operator, unless it was reported recently or too many others were.
@@ -374,7 +374,7 @@ impl ProxyState {
             return;
         }
         if lease.epoch.0 > known {
-            // Whoever reads the new epoch reads this or the new deadline, never the old one.
+            // A thread that reads the new epoch reads this or the new deadline, never the old one.
             self.lease.until.store(0, Ordering::SeqCst);
             self.lease.epoch.store(lease.epoch.0, Ordering::SeqCst);
         }

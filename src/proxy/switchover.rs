@@ -1,4 +1,4 @@
-//! Shortens the pause of a change of primary: connects to the next primary in advance, and tells the old one when no session needs it.
+//! Shortens the pause of a change of primary: connects to the next primary in advance, and notifies the old one when no session needs it.
 //!
 //! Neither affects safety. Without the notice, the old primary's daemon waits for a fixed time before it stops the server.
 

@@ -153,7 +153,7 @@ impl ServerTls {
         }
     }
 
-    /// Negotiates encryption with a server; `encrypted` says whether the client's connection is. Never falls back to plaintext.
+    /// Negotiates encryption with a server; `encrypted` indicates whether the client's connection is. Never falls back to plaintext.
     pub(crate) async fn secure(
         &self,
         mut stream: TcpStream,

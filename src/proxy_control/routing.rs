@@ -117,8 +117,8 @@ fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
     let describe = |(name, member): (&MemberName, &Member)| {
         let endpoint = member.info.postgres.clone()?;
         let known = known.iter().find(|known| known.endpoint == endpoint);
-        let seen = facts.members.iter().find(|seen| seen.report.member() == name);
-        let theirs = seen.and_then(|seen| seen.report.monitoring.measurements.as_deref());
+        let aged = facts.members.iter().find(|aged| aged.report.member() == name);
+        let theirs = aged.and_then(|aged| aged.report.monitoring.measurements.as_deref());
         // Version 0.9.0 reports none, and is assumed to be on the same networks as this node.
         let networks = theirs.and_then(|all| all.networks.as_ref().or(own?.networks.as_ref()));
         Some(ServerInfo {
@@ -154,9 +154,9 @@ pub(super) fn lease(facts: &Facts) -> Lease {
     }
 }
 
-/// Routes writers to the primary of the agreed epoch while its gate is open, and readers to replicas with little lag. `heard` is
+/// Routes writers to the primary of the agreed epoch while its gate is open, and readers to replicas with little lag. `announced` is
 /// what the primary reported to this node directly; it may be newer than what the leader passed on.
-pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) -> Routes {
+pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u64>) -> Routes {
     let state = &facts.state;
     let info = |name: &MemberName| {
         let there = state.member(name).filter(|_| !state.is_removed(name));
@@ -165,34 +165,34 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
     let endpoint = |name: &MemberName| info(name).and_then(|info| info.postgres.clone());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);
     let rw = held
-        .filter(|(holder, epoch)| gate(facts, heard, holder) == Some(*epoch))
+        .filter(|(holder, epoch)| gate(facts, announced, holder) == Some(*epoch))
         .and_then(|(holder, _)| info(holder));
     let next = next(state).filter(|next| rw.is_none_or(|primary| primary.name != **next));
     let position = held.and_then(|(_, epoch)| position(facts, epoch));
-    let fit = |seen: &&AgedReport| {
-        let name = seen.report.member();
+    let fit = |aged: &&AgedReport| {
+        let name = aged.report.member();
         let tagged = state
             .member(name)
             .is_none_or(|member| member.info.tags.noloadbalance);
-        let diverged = seen.report.postgres.as_ref().is_some_and(|postgres| {
+        let diverged = aged.report.postgres.as_ref().is_some_and(|postgres| {
             postgres.diverged
                 || postgres
                     .timeline
                     .is_some_and(|timeline| state.predates_restore(timeline))
         });
-        let is_impaired = seen.report.sheds_readers(&facts.members);
+        let is_impaired = aged.report.sheds_readers(&facts.members);
         !tagged
             && !diverged
             && !is_impaired
-            && seen.age_ms < SILENT_MS
-            && is_near(&seen.report, position, max_lag)
+            && aged.age_ms < SILENT_MS
+            && is_near(&aged.report, position, max_lag)
     };
-    let named = |seen: &AgedReport| endpoint(seen.report.member());
+    let named = |aged: &AgedReport| endpoint(aged.report.member());
     let replicas = |are_apart: bool| -> Vec<Endpoint> {
         let there = facts
             .members
             .iter()
-            .filter(|seen| state.are_apart(&facts.me, seen.report.member()) == are_apart);
+            .filter(|aged| state.are_apart(&facts.me, aged.report.member()) == are_apart);
         there.filter(fit).filter_map(named).collect()
     };
     // Those at other sites only if this one has none.
@@ -203,8 +203,8 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
     let others = facts
         .members
         .iter()
-        .filter(|seen| *seen.report.member() != facts.me);
-    let peer = |seen: &AgedReport| seen.report.proxy.as_ref().map(ToString::to_string);
+        .filter(|aged| *aged.report.member() != facts.me);
+    let peer = |aged: &AgedReport| aged.report.proxy.as_ref().map(ToString::to_string);
     Routes {
         epoch: state.epoch,
         rw: rw.and_then(|info| info.postgres.clone()),
@@ -252,19 +252,19 @@ fn next(state: &State) -> Option<&MemberName> {
 }
 
 /// The epoch for which the primary's gate is open, by its newest report.
-fn gate(facts: &Facts, heard: Option<&Gate>, holder: &MemberName) -> Option<Epoch> {
-    let seen = facts.members.iter().find(|seen| seen.report.member() == holder);
+fn gate(facts: &Facts, announced: Option<&Gate>, holder: &MemberName) -> Option<Epoch> {
+    let aged = facts.members.iter().find(|aged| aged.report.member() == holder);
     if *holder == facts.me {
         return facts.report.gate();
     }
-    let passed_on = seen.map(|seen| {
-        let at = Moment(facts.members_at.0.saturating_sub(seen.age_ms));
-        (at, seen.report.gate())
+    let passed_on = aged.map(|aged| {
+        let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
+        (at, aged.report.gate())
     });
-    let heard = heard
+    let announced = announced
         .filter(|gate| gate.member == *holder)
         .map(|gate| (gate.at, gate.epoch));
-    [passed_on, heard]
+    [passed_on, announced]
         .into_iter()
         .flatten()
         .max_by_key(|(at, _)| *at)?
@@ -275,7 +275,7 @@ fn gate(facts: &Facts, heard: Option<&Gate>, holder: &MemberName) -> Option<Epoc
 fn position(facts: &Facts, epoch: Epoch) -> Option<Lsn> {
     let holding =
         |report: &Report| matches!(report.epoch_claim, EpochClaim::Holding { epoch: of } if of == epoch);
-    let primary = facts.members.iter().find(|seen| holding(&seen.report))?;
+    let primary = facts.members.iter().find(|aged| holding(&aged.report))?;
     primary.report.postgres.as_ref()?.location
 }
 
@@ -301,7 +301,7 @@ mod tests {
     use std::sync::Arc;
 
     /// The view of node1: node0 is the primary of epoch 1 and serves clients, node1 and node2 stream.
-    fn seen_by_node1() -> Facts {
+    fn facts_of_node1() -> Facts {
         let mut facts = facts(1);
         let members = Arc::make_mut(&mut facts.members);
         members[0].report.serves = true;
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn writers_go_to_the_primary_and_readers_to_the_others() {
-        let facts = seen_by_node1();
+        let facts = facts_of_node1();
         let server = |node: usize| facts.members[node].report.info.postgres.clone().unwrap();
         let found = routes(&facts, None, None);
         assert_eq!((found.epoch, found.rw), (Epoch(1), Some(server(0))));
@@ -329,10 +329,10 @@ mod tests {
 
     #[test]
     fn no_route_to_a_primary_of_another_epoch_or_with_a_closed_gate() {
-        let mut facts = seen_by_node1();
+        let mut facts = facts_of_node1();
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
         assert_eq!(routes(&facts, None, None).rw, None);
-        let mut facts = seen_by_node1();
+        let mut facts = facts_of_node1();
         Arc::make_mut(&mut facts.state).epoch = Epoch(2);
         let found = routes(&facts, None, None);
         assert_eq!((found.epoch, found.rw), (Epoch(2), None));
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn the_next_primary_is_published_while_there_is_no_primary() {
-        let mut facts = seen_by_node1();
+        let mut facts = facts_of_node1();
         let server = facts.members[1].report.info.postgres.clone();
         let switchover = Switchover {
             failover: false,
@@ -373,7 +373,7 @@ mod tests {
     #[test]
     fn a_node_without_a_leader_and_a_lease_sends_writers_elsewhere() {
         let after_a_minute = |step_ms, until, has_leader: bool| {
-            let mut facts = seen_by_node1();
+            let mut facts = facts_of_node1();
             let mut isolation = Isolation::default();
             facts.writer_lease.until = until;
             (0..=60_000).step_by(step_ms).any(|ms| {
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn the_newer_gate_status_wins() {
-        let facts = seen_by_node1();
+        let facts = facts_of_node1();
         let gate = |epoch, at| Gate {
             member: facts.members[0].report.member().clone(),
             epoch,
@@ -413,10 +413,10 @@ mod tests {
 
     #[test]
     fn a_lagging_tagged_or_unreachable_replica_gets_no_readers() {
-        let all = ports(&routes(&seen_by_node1(), None, Some(0)).ro);
+        let all = ports(&routes(&facts_of_node1(), None, Some(0)).ro);
         assert_eq!(all.len(), 2, "nobody lags");
         let without_first = |change: &dyn Fn(&mut Facts)| {
-            let mut facts = seen_by_node1();
+            let mut facts = facts_of_node1();
             change(&mut facts);
             ports(&routes(&facts, None, Some(1_000)).ro) == all[1..]
         };

@@ -33,7 +33,7 @@ const SILENT_MS: u64 = 2_500;
 const SILENCES: u32 = 4;
 /// How long sessions may take to finish when the daemon stops. The local PostgreSQL has already been stopped by then.
 const DRAIN_MS: u64 = 2_000;
-/// A proxy that was told to stop exits within this time.
+/// A proxy that was asked to stop exits within this time.
 const STOP_TIMEOUT: Duration = Duration::from_millis(DRAIN_MS + 1_500);
 
 /// Starts and supervises the proxy process.
@@ -66,7 +66,7 @@ pub struct ProxySupervisor {
 #[derive(Default)]
 struct SentState {
     /// When the present period of silence began, and how many preceded it.
-    heard_at: Moment,
+    last_contact: Moment,
     silences: u32,
     listens: bool,
     isolation: routing::Isolation,
@@ -76,7 +76,7 @@ struct SentState {
 }
 
 impl ProxySupervisor {
-    /// Runs until told to stop and the proxy has exited.
+    /// Runs until asked to stop and the proxy has exited.
     pub async fn run(mut self) {
         for why in &self.config.latest().proxy_errors {
             tracing::error!("the proxy is disabled: {why}");
@@ -141,7 +141,7 @@ impl ProxySupervisor {
         Ok(found.map(Channel::new))
     }
 
-    /// Sends orders and processes events until the connection ends.
+    /// Sends requests and processes events until the connection ends.
     async fn serve(&mut self, mut connection: Channel) -> Result<(), ProxyError> {
         tokio::select! {
             biased;
@@ -156,7 +156,7 @@ impl ProxySupervisor {
             } => return Ok(self.kill("is not responding")?),
         }
         let mut sent = SentState {
-            heard_at: clock::now(),
+            last_contact: clock::now(),
             ..SentState::default()
         };
         loop {
@@ -167,8 +167,8 @@ impl ProxySupervisor {
             if sent.silences >= SILENCES {
                 return Ok(self.kill("is not responding")?);
             }
-            for order in self.orders(&mut sent) {
-                connection.send(&order, SEND).await?;
+            for request in self.requests(&mut sent) {
+                connection.send(&request, SEND).await?;
             }
             let Self {
                 facts,
@@ -180,7 +180,7 @@ impl ProxySupervisor {
                 tally: tally_to,
                 ..
             } = self;
-            let silence = SILENT_MS.saturating_sub(clock::now().since(sent.heard_at));
+            let silence = SILENT_MS.saturating_sub(clock::now().since(sent.last_contact));
             let silence = Duration::from_millis(silence);
             tokio::select! {
                 Ok(()) = facts.changed() => {}
@@ -189,13 +189,13 @@ impl ProxySupervisor {
                 Ok(()) = certificates.changed() => {}
                 Ok(()) = stop.changed() => {}
                 () = tokio::time::sleep(silence) => {
-                    (sent.heard_at, sent.silences) = (clock::now(), sent.silences + 1);
+                    (sent.last_contact, sent.silences) = (clock::now(), sent.silences + 1);
                     if lives.send_replace(false) {
                         tracing::warn!("the proxy process is not responding");
                     }
                 }
                 event = connection.receive() => {
-                    (sent.heard_at, sent.silences) = (clock::now(), 0);
+                    (sent.last_contact, sent.silences) = (clock::now(), 0);
                     match event? {
                         Event::Status(tally) => {
                             sent.listens &= tally.conditions.iter().all(|it| it.code != Code::ProxyDown);
@@ -214,12 +214,12 @@ impl ProxySupervisor {
         }
     }
 
-    /// The orders for everything that has changed since it was last sent.
-    fn orders(&mut self, sent: &mut SentState) -> Vec<Request> {
-        let mut orders = Vec::new();
+    /// The requests for everything that has changed since it was last sent.
+    fn requests(&mut self, sent: &mut SentState) -> Vec<Request> {
+        let mut requests = Vec::new();
         let config = self.config.latest();
         let Some(section) = &config.proxy else {
-            return orders;
+            return requests;
         };
         let certificates = self.certificates.latest_and_update();
         let facts = self.facts.latest();
@@ -253,17 +253,17 @@ impl ProxySupervisor {
                 }
             }
             sent.options = Some(options.clone());
-            orders.push(Request::Options(Box::new(options)));
+            requests.push(Request::Options(Box::new(options)));
         }
         let gate = self.gate.latest_and_update();
         let Some(facts) = self.facts.latest_and_update() else {
-            return orders;
+            return requests;
         };
         // Send the lease before the routes: clients of a new primary then get their answers at once.
         let lease = routing::lease(&facts);
         if sent.lease != Some(lease) {
             sent.lease = Some(lease);
-            orders.push(Request::Lease(lease));
+            requests.push(Request::Lease(lease));
         }
         let mut routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
         if sent.isolation.observe(&facts) {
@@ -272,12 +272,12 @@ impl ProxySupervisor {
         }
         if sent.routes.as_ref() != Some(&routes) {
             sent.routes = Some(routes.clone());
-            orders.push(Request::Routes(routes));
+            requests.push(Request::Routes(routes));
         }
-        orders
+        requests
     }
 
-    /// Tells the proxy to stop and waits until it has exited. One that hangs is killed, because it would keep its ports.
+    /// Asks the proxy to stop and waits until it has exited. One that hangs is killed, because it would keep its ports.
     async fn stop_proxy(&self, mut connection: Channel) -> io::Result<()> {
         let ended = async {
             let _ = connection.send(&Request::Stop(DRAIN_MS), SEND).await;

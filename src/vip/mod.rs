@@ -24,7 +24,7 @@
 //!
 //! **At a proxy** (`role: proxy`). Any node whose built-in proxy is alive may have the address, and the Raft leader chooses it:
 //! it grants the address to one node for a `ttl`. It moves it when that node gives it up, because its proxy has died, or when
-//! nothing was heard from the node for the `ttl` (`decide::vip`). A daemon that hangs or is killed cannot remove the address here
+//! nothing was received from the node for the `ttl` (`decide::vip`). A daemon that hangs or is killed cannot remove the address here
 //! either, and its PostgreSQL does not necessarily end with it. So the address has a lifetime, after which the kernel removes it.
 //! Two proxies would still lead to the same primary; two holders only confuse the neighbours.
 //!

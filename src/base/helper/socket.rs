@@ -59,7 +59,7 @@ impl ControlSocket {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        // The umask would be that of all threads. Nobody else gets into the directory meanwhile.
+        // The umask would be that of all threads. No other user can enter the directory meanwhile.
         let listener = UnixListener::bind(&path)?;
         std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;

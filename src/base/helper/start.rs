@@ -65,7 +65,7 @@ pub async fn connect(dir: &Path, names: Names) -> io::Result<UnixStream> {
     Ok(stream)
 }
 
-/// Connects to a socket in a Raft data directory, whoever listens on it.
+/// Connects to a socket in a Raft data directory, whichever process listens on it.
 pub async fn connect_unchecked(dir: &Path, names: &Names) -> io::Result<UnixStream> {
     // The path goes through an open directory, because that of a socket is limited to 107 bytes.
     let dir = std::fs::File::open(dir)?;

@@ -38,7 +38,7 @@ pub enum Verification {
 /// Builds a client configuration that trusts the certificates in `authorities` and presents `identity` to servers that
 /// request a certificate.
 pub fn client_config(
-    belief: Verification,
+    verification: Verification,
     authorities: Option<&Path>,
     identity: Option<&ClientIdentity>,
 ) -> Result<ClientConfig, Invalid> {
@@ -46,7 +46,7 @@ pub fn client_config(
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(Invalid::new)?;
-    let trusted = if belief == Verification::Anybody {
+    let trusted = if verification == Verification::Anybody {
         None
     } else {
         let pins = authorities.map(certificates).transpose()?.unwrap_or_default();
@@ -58,7 +58,7 @@ pub fn client_config(
     };
     let verifier = Arc::new(Verifier {
         trusted,
-        ignores_name: belief == Verification::Signed,
+        ignores_name: verification == Verification::Signed,
         provider,
     });
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
@@ -157,7 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let authority = dir.path().join("authority.pem");
         std::fs::write(&authority, other.pem()).unwrap();
-        let client = |belief| client_config(belief, Some(&authority), None).unwrap();
+        let client = |verification| client_config(verification, Some(&authority), None).unwrap();
         greet(client(Verification::Signed), other.der(), &key, &TLS13)
             .await
             .unwrap();
@@ -181,11 +181,14 @@ mod tests {
         let authority = dir.path().join("authority.pem");
         std::fs::write(&authority, made.pem()).unwrap();
         for version in [&TLS12, &TLS13] {
-            for belief in [Verification::Anybody, Verification::Signed, Verification::Named] {
-                let client = || client_config(belief, Some(&authority), None).unwrap();
+            for verification in [Verification::Anybody, Verification::Signed, Verification::Named] {
+                let client = || client_config(verification, Some(&authority), None).unwrap();
                 greet(client(), made.der(), &its, version).await.unwrap();
                 let why = greet(client(), made.der(), &stolen, version).await.unwrap_err();
-                assert!(why.contains("BadSignature"), "{version:?} {belief:?}: {why}");
+                assert!(
+                    why.contains("BadSignature"),
+                    "{version:?} {verification:?}: {why}"
+                );
             }
         }
     }

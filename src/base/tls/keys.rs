@@ -85,13 +85,13 @@ mod tests {
             private_key(&encrypted, Some(&pink)),
             Ok(PrivateKeyDer::Pkcs8(_))
         ));
-        let told = |path, password| private_key(path, password).unwrap_err().0;
+        let error_of = |path, password| private_key(path, password).unwrap_err().0;
         assert_eq!(
-            told(&encrypted, None),
+            error_of(&encrypted, None),
             "the key is encrypted. Hint: set keyfile_password"
         );
-        assert!(told(&encrypted, Some(&grey)).starts_with("could not decrypt the key"));
-        assert!(told(&old, Some(&pink)).contains("openssl pkcs8 -topk8"));
-        assert!(told(&at("missing"), None).contains("No such file"));
+        assert!(error_of(&encrypted, Some(&grey)).starts_with("could not decrypt the key"));
+        assert!(error_of(&old, Some(&pink)).contains("openssl pkcs8 -topk8"));
+        assert!(error_of(&at("missing"), None).contains("No such file"));
     }
 }

@@ -46,12 +46,12 @@ impl Bootstrap {
             reason => reason,
         };
         console.say(&format!("Cluster {name}: {reason}"))?;
-        let anew = standing.rule == "no-group";
-        if self.without.is_empty() && !anew {
+        let creates_group = standing.rule == "no-group";
+        if self.without.is_empty() && !creates_group {
             return Ok(CommandStatus::Refused);
         }
         if !self.force {
-            if anew {
+            if creates_group {
                 console.say(
                     "This creates a new Raft group. Any node that still has the Raft data directory of the old group is \
                      excluded, and data that exists only on that node is lost.",

@@ -252,7 +252,7 @@ fn secrets(findings: &mut Findings, file: &Path, secrets: &[(String, Vec<Secret>
         ));
     }
     for (key, values) in secrets {
-        let says = if values.iter().any(|secret| secret.reveal() == config::STARS) {
+        let defect = if values.iter().any(|secret| secret.reveal() == config::STARS) {
             "is the masked value printed by --print"
         } else if values.iter().any(Secret::is_example) {
             "is still a change-me placeholder"
@@ -260,7 +260,7 @@ fn secrets(findings: &mut Findings, file: &Path, secrets: &[(String, Vec<Secret>
             continue;
         };
         findings.warnings.push(format!(
-            "{key}: {says}. Hint: set your own secret, identical on every node"
+            "{key}: {defect}. Hint: set your own secret, identical on every node"
         ));
     }
 }
@@ -418,10 +418,10 @@ mod tests {
         assert_eq!(code, 0);
         // The printed document has stars for its passwords, which a second check reports.
         std::fs::write(&file, document.replace("DIR", dir.path().to_str().unwrap())).unwrap();
-        let (said, _) = check(&file, &BTreeMap::new());
+        let (output, _) = check(&file, &BTreeMap::new());
         assert!(
-            said.contains("superuser.password: is the masked value printed by --print"),
-            "{said}"
+            output.contains("superuser.password: is the masked value printed by --print"),
+            "{output}"
         );
         std::fs::write(&file, "scope: a\n").unwrap();
         let (document, notes, code) = printed(&file, &variables);
@@ -515,10 +515,10 @@ mod tests {
             let mut text = std::fs::read_to_string(&file).unwrap();
             text.push_str(&format!("bootstrap: {{dcs: {{synchronous_mode: {mode}}}}}\n"));
             std::fs::write(&file, text).unwrap();
-            let (said, code) = check(&file, &BTreeMap::new());
-            assert_eq!(code, 0, "{said}");
-            said.contains("warning: postgresql.bin_dir: PostgreSQL 15.12 may acknowledge commits")
-                && said.contains("upgrade to 15.13")
+            let (output, code) = check(&file, &BTreeMap::new());
+            assert_eq!(code, 0, "{output}");
+            output.contains("warning: postgresql.bin_dir: PostgreSQL 15.12 may acknowledge commits")
+                && output.contains("upgrade to 15.13")
         };
         assert!(warned("quorum"));
         assert!(!warned("off"));
@@ -533,14 +533,14 @@ mod tests {
             .replace("raft: {", "raft: {password: change-me-peer-secret, ")
             .replace("password: c}", "password: change-me-replicator}");
         std::fs::write(&file, placed).unwrap();
-        let (said, code) = check(&file, &BTreeMap::new());
+        let (output, code) = check(&file, &BTreeMap::new());
         for key in ["raft.password", "postgresql.authentication.replication.password"] {
             assert!(
-                said.contains(&format!("warning: {key}: is still a change-me")),
-                "{said}"
+                output.contains(&format!("warning: {key}: is still a change-me")),
+                "{output}"
             );
         }
-        assert_eq!((code, said.matches("change-me").count()), (0, 2), "{said}");
+        assert_eq!((code, output.matches("change-me").count()), (0, 2), "{output}");
     }
 
     #[test]

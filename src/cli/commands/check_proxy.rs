@@ -306,10 +306,10 @@ mod tests {
     #[test]
     fn the_open_file_limit_must_cover_twice_the_clients_plus_a_reserve() {
         assert_eq!(short(10_000, 20_064), None);
-        let told = short(10_000, 4_096).unwrap();
+        let warning = short(10_000, 4_096).unwrap();
         assert!(
-            told.contains("20064") && told.contains("4096") && told.contains("enough for 2016"),
-            "{told}"
+            warning.contains("20064") && warning.contains("4096") && warning.contains("enough for 2016"),
+            "{warning}"
         );
     }
 }

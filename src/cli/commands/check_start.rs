@@ -17,8 +17,8 @@ pub(super) fn start(findings: &mut Findings, config: &Config, section: &Postgres
         &shared.pg_hba,
         &shared.pg_ident,
     ];
-    let says_nothing = section.parameters.is_empty() && shared.parameters.is_empty() && first.is_empty();
-    if says_nothing && files.iter().all(|file| file.is_none()) {
+    let has_no_parameters = section.parameters.is_empty() && shared.parameters.is_empty() && first.is_empty();
+    if has_no_parameters && files.iter().all(|file| file.is_none()) {
         return;
     }
     let work = async {

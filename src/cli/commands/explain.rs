@@ -179,8 +179,8 @@ impl Explanation<'_> {
                 let rule = format!("{}: {}", standing.rule, standing.reason);
                 let is_own = standing.rule == "no-group";
                 match self.here.leader_contact_ms {
-                    heard if heard > OLD_MS && !is_own => {
-                        let old = format!("{rule} (as of {} ago)", seconds(heard));
+                    contact_age if contact_age > OLD_MS && !is_own => {
+                        let old = format!("{rule} (as of {} ago)", seconds(contact_age));
                         self.style.warning(&old)
                     }
                     _ => rule,
@@ -203,13 +203,13 @@ impl Explanation<'_> {
         let raft = &self.here.raft;
         let voters = raft.voters.len();
         let rest = format!("in term {}, {voters} voters", raft.term);
-        let heard = seconds(self.here.leader_contact_ms);
+        let contact_age = seconds(self.here.leader_contact_ms);
         match &raft.leader {
             Some(leader) if raft.leading => format!("{leader} (this node) leads {rest}"),
-            Some(leader) => format!("{leader} leads {rest}; last contact {heard} ago"),
+            Some(leader) => format!("{leader} leads {rest}; last contact {contact_age} ago"),
             None => self
                 .style
-                .warning(&format!("no leader {rest}; last contact {heard} ago")),
+                .warning(&format!("no leader {rest}; last contact {contact_age} ago")),
         }
     }
 

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 /// Silence after which the time is shown in seconds instead of milliseconds.
-const AWAY_MS: u64 = 10_000;
+const SHOW_SECONDS_FROM_MS: u64 = 10_000;
 
 /// List, add and remove members of the Raft group.
 #[derive(Args, Debug)]
@@ -103,10 +103,10 @@ async fn send(
 }
 
 fn report(reply: &ApiResponse, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-    let well = reply.status == 200;
-    let word = if well { "Success" } else { "Failed" };
+    let succeeded = reply.status == 200;
+    let word = if succeeded { "Success" } else { "Failed" };
     console.say(&format!("{word}: {}", reply.text))?;
-    Ok(CommandStatus::from_success(well))
+    Ok(CommandStatus::from_success(succeeded))
 }
 
 fn sheet(document: &MembersDocument) -> ResultTable {
@@ -131,8 +131,8 @@ fn row(member: &RaftMember) -> Vec<Value> {
     } else {
         member.vote.clone()
     };
-    let heard = match member.last_heard_ms {
-        Some(ms) if ms < AWAY_MS => format!("{ms} ms"),
+    let age = match member.last_heard_ms {
+        Some(ms) if ms < SHOW_SECONDS_FROM_MS => format!("{ms} ms"),
         Some(ms) => format!("{} s", ms / 1_000),
         None => "never".to_owned(),
     };
@@ -146,7 +146,7 @@ fn row(member: &RaftMember) -> Vec<Value> {
         address.into(),
         vote.into(),
         if member.data { "yes" } else { "witness" }.into(),
-        heard.into(),
+        age.into(),
         member.level.into(),
     ]
 }

@@ -1,7 +1,7 @@
 //! `recover`: one survivor continues alone, because the majority is lost for good.
 //!
 //! The command edits the Raft directory, which the daemon must not have open, and contacts no other node. Acknowledged decisions and writes
-//! can be lost by it, so it says so and asks for the cluster's name.
+//! can be lost by it, so it prints a warning and asks for the cluster's name.
 
 use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
 use crate::daemon::{DaemonError, raft_settings};

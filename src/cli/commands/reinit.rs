@@ -141,7 +141,7 @@ impl Reinit {
 async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) -> Result<bool, CliError> {
     let mut waiting: Vec<(Member, u32)> = begun.into_iter().map(|member| (member, 0)).collect();
     let mut printed = usize::MAX;
-    let mut well = true;
+    let mut succeeded = true;
     let spinner = console.spinner(COPYING);
     while !waiting.is_empty() {
         if waiting.len() != printed {
@@ -165,7 +165,7 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
                         member.name
                     );
                     spinner.suspend(|| console.say(&line))?;
-                    well = false;
+                    succeeded = false;
                 }
                 Ok(state) if state != COPYING => left.push((member, idle + 1)),
                 Ok(_) => {
@@ -182,7 +182,7 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
         }
         waiting = left;
     }
-    Ok(well)
+    Ok(succeeded)
 }
 
 /// The node's description of the copy's progress.

@@ -23,7 +23,7 @@ impl Remove {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let cluster = match Cluster::find(target, Some(&self.cluster), console).await {
-            Err(CliError::Unreachable(failures)) => return Err(nobody(&failures)),
+            Err(CliError::Unreachable(failures)) => return Err(unreachable_error(&failures)),
             found => found?,
         };
         console.print(&cluster.table(self.format))?;
@@ -52,7 +52,7 @@ impl Remove {
     }
 }
 
-fn nobody(failures: &[String]) -> CliError {
+fn unreachable_error(failures: &[String]) -> CliError {
     refused!(
         "could not reach any node ({}); the cluster state is stored only on the nodes. Hint: once matriarch is stopped on \
          every node, remove each node's raft.data_dir, and its data_dir once the data is no longer needed",

@@ -171,7 +171,7 @@ impl Restart {
     }
 }
 
-/// A member's response if it says what has happened; otherwise prints what is known, and returns the status of the command.
+/// A member's response if it states what has happened; otherwise prints what is known, and returns the status of the command.
 pub(super) fn answered(
     action: &str,
     name: &str,

@@ -249,7 +249,7 @@ fn request(body: &Value) -> ApiRequest<'_> {
 /// Sentences, each with the members that say it.
 type Findings = Vec<(String, Vec<String>)>;
 
-/// Prints what every node says against an upgrade.
+/// Prints every node's objections to an upgrade.
 async fn check(
     cluster: &Cluster,
     to: u32,
@@ -260,11 +260,11 @@ async fn check(
     let mut seconds = None;
     let (mut blocks, mut notes): (Findings, Findings) = (Vec::new(), Vec::new());
     for member in cluster.members() {
-        let said = {
+        let response = {
             let _spinner = console.spinner(&format!("checking {}", member.name));
             cluster.send(&member, &request(&body)).await
         };
-        let found: Value = match said {
+        let found: Value = match response {
             Ok(reply) if reply.status == 200 => serde_json::from_str(&reply.text)
                 .unwrap_or_else(|error| json!({"blocks": [format!("invalid response: {error}")]})),
             Ok(reply) => json!({"blocks": [reply.text]}),

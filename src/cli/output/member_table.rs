@@ -225,7 +225,7 @@ fn follow(source: &str, leads: bool, others: &[&Value], level: usize, found: &mu
         let wanted = other.get("tags").map_or("", |tags| text(tags, "replicatefrom"));
         let known = others.iter().any(|m| text(m, "name") == wanted) && wanted != name;
         let follows = if known { wanted == source } else { leads };
-        if follows && !found.iter().any(|(seen, _)| seen == name) {
+        if follows && !found.iter().any(|(listed, _)| listed == name) {
             found.push(indented(other, level));
             follow(name, false, others, level + 1, found);
         }

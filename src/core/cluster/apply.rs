@@ -487,7 +487,7 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), R
     Ok(())
 }
 
-/// Nobody writes in a standby cluster, so no commit waits for anybody either.
+/// Nothing is written in a standby cluster, so no commit waits for a standby either.
 fn lead(state: &mut State, member: &MemberName, epoch: Epoch, end: Option<WalEnd>) -> Result<(), Refusal> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;

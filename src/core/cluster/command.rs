@@ -263,14 +263,14 @@ pub enum Act {
     Restore {
         /// The member, its epoch and its timeline.
         promotion: Promotion,
-        /// The quorum that acknowledges its commits; `None` where commits wait for nobody.
+        /// The quorum that acknowledges its commits; `None` where commits wait for no standby.
         quorum: Option<Quorum>,
     },
     /// The cutover of an upgrade: the primary continues in `epoch` with the data of its target instance.
     ChangeVersion {
         /// The new epoch.
         epoch: Epoch,
-        /// The quorum that acknowledges its commits; `None` where commits wait for nobody.
+        /// The quorum that acknowledges its commits; `None` where commits wait for no standby.
         quorum: Option<Quorum>,
     },
     /// The standby leader was rebuilt from another database cluster, which is this cluster's from `epoch` on.

@@ -85,9 +85,9 @@ fn an_unknown_field_is_ignored_and_an_unknown_variant_is_refused() {
     let (name, known) = recorded()
         .find(|(_, value)| value.get("Report").is_some())
         .unwrap();
-    let mut grown = known.clone();
-    grown["Report"]["added_later"] = json!({"nested": [1, 2]});
-    assert_eq!(rewritten(name, &grown), rewritten(name, &known));
+    let mut extended = known.clone();
+    extended["Report"]["added_later"] = json!({"nested": [1, 2]});
+    assert_eq!(rewritten(name, &extended), rewritten(name, &known));
     let refused = rewritten("Act", &json!({"AddedLater": {}}));
     assert!(matches!(refused, Err(BadBytes::Newer(_))), "{refused:?}");
 }

@@ -625,14 +625,14 @@ pub enum PeerMessage {
     /// The leader requests a new report at once; answered by `PeerReply::Received`.
     #[serde(rename = "Poke")]
     RequestReport,
-    /// An operator's order, from the node that received it. The Raft leader answers with `PeerReply::Done`; other
+    /// An operator's request, from the node that received it. The Raft leader answers with `PeerReply::Done`; other
     /// nodes do nothing and answer `PeerReply::NotLeader`.
     Request(Box<ClusterRequest>),
-    /// The leader does not hear this member and asks for the age of its newest report; answered by
+    /// The leader receives no reports from this member and asks for the age of its newest report; answered by
     /// `PeerReply::ReportAge`.
     #[serde(rename = "HeardOf")]
     ReportAge(MemberName),
-    /// An order for the receiving node, forwarded by another. Answered by `PeerReply::Done`, or by
+    /// A request for the receiving node, forwarded by another. Answered by `PeerReply::Done`, or by
     /// `PeerReply::InProgress`, after which it is sent again.
     #[serde(rename = "Errand")]
     Forwarded(Box<ForwardedRequest>),
@@ -648,12 +648,12 @@ pub enum PeerReply {
     /// The request for a report was received.
     #[serde(rename = "Heard")]
     Received,
-    /// The result of an order.
+    /// The result of a request.
     Done(RequestResult),
     /// Age of the member's newest report, milliseconds; `None` without one.
     #[serde(rename = "HeardOf")]
     ReportAge(Option<u64>),
-    /// The forwarded order is still in progress.
+    /// The forwarded request is still in progress.
     #[serde(rename = "UnderWay")]
     InProgress,
 }

@@ -1,6 +1,6 @@
-//! Operators' orders to the cluster or to one node, and their results.
+//! Operators' requests to the cluster or to one node, and their results.
 //!
-//! An order is forwarded at most once: to the Raft leader, which checks it against the agreed state and proposes the
+//! A request is forwarded at most once: to the Raft leader, which checks it against the agreed state and proposes the
 //! change, or to the one member that it is for. Nothing here is replicated.
 
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
@@ -8,7 +8,7 @@ use super::procedure::TargetPrimary;
 use super::wal::Lsn;
 use serde::{Deserialize, Serialize};
 
-/// An order to the cluster.
+/// A request to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterRequest {
     /// Changes the dynamic configuration.
@@ -124,7 +124,7 @@ pub enum UpgradeRequest {
     Abandon(Epoch, String),
 }
 
-/// An order to one node.
+/// A request to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRequest {
     /// Reports whether this node could work with a changed dynamic configuration.
@@ -190,14 +190,14 @@ pub enum NodeRequest {
     },
 }
 
-/// An order forwarded to the member that it is for. It may take longer than a message, so its outcome is polled.
+/// A request forwarded to the member that it is for. It may take longer than a message, so its outcome is polled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedRequest {
-    /// Random number that identifies this order.
+    /// Random number that identifies this request.
     pub ticket: u64,
-    /// The member has certainly not received this order before.
+    /// The member has certainly not received this request before.
     pub begins: bool,
-    /// The order.
+    /// The request.
     pub order: NodeRequest,
 }
 
@@ -217,7 +217,7 @@ pub struct SwitchoverRequest {
     pub accept_data_loss: bool,
 }
 
-/// How an order has ended, by what its sender does next. The REST API translates it to Patroni's status code.
+/// How a request has ended, by what its sender does next. The REST API translates it to Patroni's status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResultCode {
@@ -285,7 +285,7 @@ impl ResultCode {
     }
 }
 
-/// The result of an order.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestResult {
     /// How it has ended.

@@ -56,7 +56,7 @@ pub struct State {
     pub ttl_ms: u64,
     /// The longest lease that may still be running, milliseconds; waits use this one.
     pub wait_ttl_ms: u64,
-    /// Which standbys acknowledge commits, and which copies an election must hear.
+    /// Which standbys acknowledge commits, and which copies an election must reach.
     pub sync: Sync,
     /// The scheduled switchover, or the switchover or failover under way.
     pub switchover: Option<Switchover>,

@@ -1,8 +1,8 @@
-//! Which standbys must have a commit on disk before the client is told, and hence which copies an election must hear.
+//! Which standbys must have a commit on disk before it is acknowledged, and hence which copies an election must reach.
 //!
-//! A [`Quorum`] says: a commit is acknowledged once `primary` and `count` of `members` have flushed it. The state
+//! A [`Quorum`] means: a commit is acknowledged once `primary` and `count` of `members` have flushed it. The state
 //! keeps every quorum under which a commit may have been acknowledged that the next primary must have, oldest first.
-//! The last one is what the primary writes into `synchronous_standby_names`. An election must hear a set of copies
+//! The last one is what the primary writes into `synchronous_standby_names`. An election must reach a set of copies
 //! that *meets* all of them, that is, shares a copy with every set that could have acknowledged.
 //!
 //! So the requirements for an election are widened before PostgreSQL's setting changes, and narrowed after it:
@@ -43,14 +43,14 @@ impl Quorum {
 
     /// Whether these copies share one with every set that could have acknowledged a commit. The primary is in every
     /// such set; without it, fewer than `count` members may be missing.
-    pub fn met_by(&self, heard: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> bool {
-        if heard(&self.primary, self.copy) {
+    pub fn met_by(&self, reached: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> bool {
+        if reached(&self.primary, self.copy) {
             return true;
         }
         let present = self
             .members
             .iter()
-            .filter(|(name, copy)| heard(name, Some(**copy)))
+            .filter(|(name, copy)| reached(name, Some(**copy)))
             .count();
         present + self.count as usize > self.members.len()
     }
@@ -61,11 +61,11 @@ impl Quorum {
     }
 
     /// The members whose copies are missing from this set, for people.
-    pub fn lacks(&self, heard: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> Vec<MemberName> {
+    pub fn lacks(&self, reached: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> Vec<MemberName> {
         let standbys = self
             .members
             .iter()
-            .filter(|(name, copy)| !heard(name, Some(**copy)))
+            .filter(|(name, copy)| !reached(name, Some(**copy)))
             .map(|(name, _)| name.clone());
         std::iter::once(self.primary.clone()).chain(standbys).collect()
     }
@@ -124,8 +124,8 @@ impl Sync {
     }
 
     /// Whether these copies meet every quorum.
-    pub fn met_by(&self, heard: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> bool {
-        self.quorums.iter().all(|quorum| quorum.met_by(&heard))
+    pub fn met_by(&self, reached: impl Fn(&MemberName, Option<Incarnation>) -> bool) -> bool {
+        self.quorums.iter().all(|quorum| quorum.met_by(&reached))
     }
 
     /// The members that must have flushed WAL before `primary` sends it to a logical consumer, so that the winner of any election
@@ -181,7 +181,7 @@ mod tests {
         for size in 0..=4_usize {
             for count in 0..=5_u32 {
                 let quorum = quorum(count, names.get(1..=size).unwrap());
-                for heard in 0..1_u32 << names.len() {
+                for reached in 0..1_u32 << names.len() {
                     let has = |set: u32, name: &MemberName| {
                         let at = names.iter().position(|known| *known == name.as_str()).unwrap();
                         set >> at & 1 == 1
@@ -193,11 +193,11 @@ mod tests {
                     let within = (1_u32 << (size + 1)) - 1;
                     let shares = (0..=within)
                         .filter(|set| acknowledges(*set))
-                        .all(|set| set & heard != 0);
+                        .all(|set| set & reached != 0);
                     assert_eq!(
-                        quorum.met_by(|name, _| has(heard, name)),
+                        quorum.met_by(|name, _| has(reached, name)),
                         shares,
-                        "{quorum:?} {heard:b}"
+                        "{quorum:?} {reached:b}"
                     );
                 }
             }

@@ -90,13 +90,13 @@ pub(crate) enum Support {
     Used,
     /// An old name of this key or section; it is read if the new one is absent.
     OldName(&'static str),
-    /// Accepted with a warning that says why it has no effect.
+    /// Accepted with a warning that explains why it has no effect.
     Ignored(&'static str),
     /// The same, with one warning for all names of the row.
     IgnoredGroup(&'static str),
     /// A section for an external store, which is not needed.
     Store,
-    /// An error, which says why it would be harmful to ignore the key.
+    /// An error, which explains why it would be harmful to ignore the key.
     Refused(&'static str),
 }
 

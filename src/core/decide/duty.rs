@@ -328,7 +328,7 @@ fn duty_while_fencing(
     }
 }
 
-/// This node promised a newer epoch than the agreed one, so it follows nobody.
+/// This node promised a newer epoch than the agreed one, so it follows no member.
 fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> Duty {
     if local.runs_primary() {
         return Duty::Fence(format!("{primary} is no longer the primary (epoch {epoch})"));

@@ -32,7 +32,7 @@ pub fn calm(me: &MemberName, calm: IdleRole<'_>, paused: bool) -> String {
     }
 }
 
-/// Patroni's message of a member that may never be promoted, while nobody is primary.
+/// Patroni's message of a member that may never be promoted, while no member is primary.
 pub const NOT_ALLOWED: &str = "following a different leader because I am not allowed to promote";
 
 /// Patroni's messages on why this node was not promoted when the primary `before` was lost. Empty if no other member

@@ -28,12 +28,12 @@ pub struct ReceivedReport {
 impl ReceivedReport {
     /// When the member's PostgreSQL gave the values in the report, on the leader's clock.
     pub fn sampled_at(&self) -> Moment {
-        let said_ms = self
+        let sample_age_ms = self
             .report
             .postgres
             .as_ref()
             .map_or(0, |postgres| postgres.said_ms);
-        Moment(self.at.0.saturating_sub(said_ms))
+        Moment(self.at.0.saturating_sub(sample_age_ms))
     }
 }
 

@@ -43,7 +43,7 @@ impl SessionState {
             match name {
                 b"in_hot_standby" if at == At::Standby => {}
                 b"in_hot_standby" if found == b"on" => return Err(LoginError::Standby),
-                // The client is told.
+                // The client is notified.
                 b"server_version" => {}
                 _ if SETTABLE.contains(&name) => reported.push((name, wanted)),
                 _ => return Err(LoginError::differs(name)),

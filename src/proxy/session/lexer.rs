@@ -289,32 +289,32 @@ mod tests {
 
     fn tokens(text: &str, size: usize) -> String {
         let mut lexer = Lexer::default();
-        let mut told = String::new();
-        let mut tell = |lexer: &Lexer, token| {
+        let mut output = String::new();
+        let mut record = |lexer: &Lexer, token| {
             let content = String::from_utf8_lossy(lexer.content());
             match token {
-                Token::Word => write!(told, "{content} "),
-                Token::Quoted => write!(told, "\"{content}\" "),
-                Token::Literal if lexer.is_cut() => write!(told, "'..' "),
-                Token::Literal => write!(told, "'{content}' "),
-                Token::Number => write!(told, "0 "),
-                Token::Sign(byte) => write!(told, "{} ", char::from(byte)),
+                Token::Word => write!(output, "{content} "),
+                Token::Quoted => write!(output, "\"{content}\" "),
+                Token::Literal if lexer.is_cut() => write!(output, "'..' "),
+                Token::Literal => write!(output, "'{content}' "),
+                Token::Number => write!(output, "0 "),
+                Token::Sign(byte) => write!(output, "{} ", char::from(byte)),
             }
             .unwrap();
         };
         for piece in text.as_bytes().chunks(size) {
             let mut at = 0;
             while let Some(token) = lexer.next(piece, &mut at) {
-                tell(&lexer, token);
+                record(&lexer, token);
             }
         }
         if let Some(token) = lexer.finish() {
-            tell(&lexer, token);
+            record(&lexer, token);
         }
         if lexer.is_unreadable() {
-            told.push('?');
+            output.push('?');
         }
-        told.trim_end().to_owned()
+        output.trim_end().to_owned()
     }
 
     #[test]

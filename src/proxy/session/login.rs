@@ -245,7 +245,7 @@ impl Login {
                 Piece::Body(range) => self.body.extend_from_slice(bytes.get(range).unwrap_or_default()),
                 Piece::End { kind } => {
                     let body = std::mem::take(&mut self.body);
-                    if self.hear(kind, &body, &mut out)? {
+                    if self.process_message(kind, &body, &mut out)? {
                         if self.at == At::Standby {
                             self.stage = Stage::Waiting;
                             return Ok(Step::AwaitingPromotion);
@@ -263,7 +263,7 @@ impl Login {
     }
 
     /// Processes one message; returns whether the log-in is complete.
-    fn hear(&mut self, kind: u8, body: &[u8], out: &mut Vec<u8>) -> Result<bool, LoginError> {
+    fn process_message(&mut self, kind: u8, body: &[u8], out: &mut Vec<u8>) -> Result<bool, LoginError> {
         match kind {
             b'E' if self.has_to_ask_for_role()
                 && field(body, b'C') == Some(b"0A000")
@@ -363,7 +363,7 @@ impl Login {
                 (Some(Scram::Key(scram_client)), Credentials::Key(key)) => {
                     if !key.fits(
                         scram_client
-                            .hear(rest)
+                            .receive_challenge(rest)
                             .map_err(|_| LoginError::ProtocolViolation)?,
                     ) {
                         return Err(LoginError::OtherPassword);

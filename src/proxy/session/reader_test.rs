@@ -12,22 +12,22 @@ fn read(text: &[u8], size: usize) -> Reading {
     reader.finish()
 }
 
-fn told(reading: &Reading) -> String {
+fn describe(reading: &Reading) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut told = String::new();
+    let mut output = String::new();
     if let Some(why) = reading.marks.first() {
-        writeln!(told, "| {why}").unwrap();
+        writeln!(output, "| {why}").unwrap();
     }
     for name in &reading.custom {
-        writeln!(told, "| defines {}", text(name)).unwrap();
+        writeln!(output, "| defines {}", text(name)).unwrap();
     }
     for name in &reading.deallocated {
-        writeln!(told, "| deallocate {}", text(name)).unwrap();
+        writeln!(output, "| deallocate {}", text(name)).unwrap();
     }
     if let Some(control) = reading.control.filter(|control| *control != Control::Neutral) {
-        writeln!(told, "| {control:?}").unwrap();
+        writeln!(output, "| {control:?}").unwrap();
     }
-    told
+    output
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn sql_is_parsed_as_recorded_however_it_is_split() {
         for size in 1..sql.len().min(20) {
             assert_eq!(read(sql.as_bytes(), size), reading, "{sql} in pieces of {size}");
         }
-        found.push_str(&told(&reading));
+        found.push_str(&describe(&reading));
     }
     recorded(&file, &found);
 }

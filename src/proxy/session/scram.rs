@@ -210,12 +210,12 @@ impl ScramServer {
             .and_then(|proof| proof.try_into().ok())
             .ok_or(ScramError::Malformed)?;
         let Some(verifier) = verifier else { return Ok(None) };
-        let said = format!("{},{},{without_proof}", self.client_first, self.server_first);
-        let key = xor(proof, &sign(&verifier.stored_key, &said));
+        let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
+        let key = xor(proof, &sign(&verifier.stored_key, &auth_message));
         if !bool::from(Sha256::digest(key).as_slice().ct_eq(&verifier.stored_key)) {
             return Ok(None);
         }
-        let ours = BASE64_STANDARD.encode(sign(&verifier.server_key, &said));
+        let ours = BASE64_STANDARD.encode(sign(&verifier.server_key, &auth_message));
         let key = ClientKey {
             key,
             verifier: verifier.clone(),
@@ -256,7 +256,7 @@ impl ScramClient {
     ///
     /// # Errors
     /// The message is malformed or belongs to another exchange.
-    pub fn hear(&mut self, message: &[u8]) -> Result<&Challenge, ScramError> {
+    pub fn receive_challenge(&mut self, message: &[u8]) -> Result<&Challenge, ScramError> {
         let challenge = Challenge::parse(message)?;
         if !challenge.nonce.starts_with(&self.nonce) || challenge.nonce.len() == self.nonce.len() {
             return Err(ScramError::Malformed);
@@ -275,14 +275,14 @@ impl ScramClient {
             return String::new();
         };
         let without_proof = format!("c=biws,r={nonce}");
-        let said = format!(
+        let auth_message = format!(
             "{},r={nonce},s={salt},i={iterations},{without_proof}",
             self.first()
         );
         let proof = key.map_or([0; 32], |key| {
-            let ours = sign(&key.verifier.server_key, &said);
+            let ours = sign(&key.verifier.server_key, &auth_message);
             self.server_proof = Some(format!("v={}", BASE64_STANDARD.encode(ours)));
-            xor(key.key, &sign(&key.verifier.stored_key, &said))
+            xor(key.key, &sign(&key.verifier.stored_key, &auth_message))
         });
         format!("{without_proof},p={}", BASE64_STANDARD.encode(proof))
     }
@@ -368,7 +368,7 @@ mod tests {
         let message = scram_client.message();
         let scram_server =
             ScramServer::begin(None, PLAIN.as_bytes(), message.as_bytes(), &challenge, "def").unwrap();
-        let asked = scram_client.hear(scram_server.message()).unwrap();
+        let asked = scram_client.receive_challenge(scram_server.message()).unwrap();
         assert!(key.fits(asked));
         let proof = scram_client.prove(Some(&key));
         let (same, ours) = scram_server
@@ -408,9 +408,9 @@ mod tests {
             format!("c={bound},r={CLIENT_NONCE}{SERVER_NONCE},p={proof}")
         };
         let verifier = Verifier::parse(VERIFIER).unwrap();
-        let told = |bound_to: &[u8]| scram_server.finish(last(bound_to).as_bytes(), Some(&verifier));
-        assert_eq!(told(&ours), Ok(None));
-        assert_eq!(told(&theirs), Err(ScramError::Unbound));
+        let finish_with = |bound_to: &[u8]| scram_server.finish(last(bound_to).as_bytes(), Some(&verifier));
+        assert_eq!(finish_with(&ours), Ok(None));
+        assert_eq!(finish_with(&theirs), Err(ScramError::Unbound));
         let refused = |binding, mechanism, header| exchange(binding, mechanism, header).unwrap_err();
         assert_eq!(refused(Some(&ours), PLAIN, "y,,"), ScramError::Downgraded);
         assert_eq!(refused(None, PLUS, BOUND), ScramError::Malformed);

@@ -69,28 +69,28 @@ fn logged_in() -> SessionTracker {
 }
 
 fn state(tracker: &SessionTracker) -> String {
-    let mut told = String::from(if tracker.is_idle() {
+    let mut output = String::from(if tracker.is_idle() {
         "| rests"
     } else {
         "| is at work"
     });
     if tracker.has_pending_request() && !tracker.may_have_committed() {
-        told.push_str(", cannot have committed");
+        output.push_str(", cannot have committed");
     }
     match tracker.movable() {
         Ok(session) => {
-            writeln!(told, ", movable").unwrap();
+            writeln!(output, ", movable").unwrap();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace('\0', " ");
             for name in &session.custom {
-                writeln!(told, "| asks for {}", text(name)).unwrap();
+                writeln!(output, "| asks for {}", text(name)).unwrap();
             }
             for statement in &session.statements {
-                writeln!(told, "| statement {}", text(&statement.parse).trim_end()).unwrap();
+                writeln!(output, "| statement {}", text(&statement.parse).trim_end()).unwrap();
             }
         }
-        Err(why) => writeln!(told, ", stays: {why}").unwrap(),
+        Err(why) => writeln!(output, ", stays: {why}").unwrap(),
     }
-    told
+    output
 }
 
 fn forward(forward: Forward, of: usize) -> String {
@@ -132,20 +132,20 @@ fn missing(tracker: &SessionTracker, others: &str) -> String {
     if let Err(why) = session.restore(&server, At::Primary, &mut out) {
         return format!("| {why}\n");
     }
-    let told = messages(&out).into_iter().map(|(kind, body)| {
+    let output = messages(&out).into_iter().map(|(kind, body)| {
         let line = format!("| {} {body}", char::from(kind));
         format!("{}\n", line.lines().next().unwrap().trim_end())
     });
-    told.collect()
+    output.collect()
 }
 
 /// Moves the session to another server, which accepts everything.
 fn land(tracker: &mut SessionTracker) {
     let session = examined(tracker);
     let (mut other, _) = Login::new(session, Credentials::None, At::Primary);
-    let mut said = login();
+    let mut input = login();
     loop {
-        let asked = match other.feed(&said).unwrap() {
+        let asked = match other.feed(&input).unwrap() {
             Step::Send(asked) => asked,
             Step::Done(server) => return drop(tracker.landed(server)),
             step => panic!("{step:?}"),
@@ -162,7 +162,7 @@ fn land(tracker: &mut SessionTracker) {
             b'D' => [server("t"), server("n")].concat(),
             _ => server("Z I"),
         };
-        said = messages(&asked).into_iter().flat_map(answer).collect();
+        input = messages(&asked).into_iter().flat_map(answer).collect();
     }
 }
 
@@ -178,10 +178,10 @@ fn protocol_exchanges_are_tracked_as_recorded() {
             Some(("> ", asked)) => asked
                 .split(" + ")
                 .for_each(|part| drop(tracker.frontend(&client(part)).unwrap())),
-            Some(("< ", said)) => {
-                let mut bytes = said.split(" + ").flat_map(server).collect::<Vec<_>>();
-                let told = tracker.backend(&mut bytes).unwrap();
-                found.push_str(&forward(told, told.length));
+            Some(("< ", input)) => {
+                let mut bytes = input.split(" + ").flat_map(server).collect::<Vec<_>>();
+                let output = tracker.backend(&mut bytes).unwrap();
+                found.push_str(&forward(output, output.length));
                 tracker.answers_delivered();
             }
             Some(("= ", others)) => found.push_str(&missing(&tracker, others)),
@@ -339,7 +339,7 @@ enum SentBy {
     Server(&'static str),
 }
 
-fn said() -> impl Strategy<Value = SentBy> {
+fn input() -> impl Strategy<Value = SentBy> {
     let client = prop::sample::select(vec![
         "Q select 1",
         "Q set work_mem = '1MB'",
@@ -386,12 +386,12 @@ fn said() -> impl Strategy<Value = SentBy> {
 fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
     let mut tracker = logged_in();
     let mut passed = Vec::new();
-    let mut told = String::new();
+    let mut output = String::new();
     let one_side = |a: &SentBy, b: &SentBy| matches!(a, SentBy::Client(_)) == matches!(b, SentBy::Client(_));
     for run in all.chunk_by(one_side) {
         let mut bytes = run
             .iter()
-            .flat_map(|said| match said {
+            .flat_map(|input| match input {
                 SentBy::Client(line) => client(line),
                 SentBy::Server(line) => server(line),
             })
@@ -408,17 +408,17 @@ fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
             }
         }
         if kept {
-            told.push('h');
+            output.push('h');
             tracker.commit_confirmed();
         }
-        told.push_str(&state(&tracker));
+        output.push_str(&state(&tracker));
     }
-    (told, passed)
+    (output, passed)
 }
 
 proptest! {
     #[test]
-    fn any_split_of_the_input_gives_the_same_result(all in prop::collection::vec(said(), 0..30), size in 1_usize..40) {
+    fn any_split_of_the_input_gives_the_same_result(all in prop::collection::vec(input(), 0..30), size in 1_usize..40) {
         prop_assert_eq!(converse(&all, size), converse(&all, 1 << 20));
     }
 

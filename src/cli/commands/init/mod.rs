@@ -828,7 +828,7 @@ mod tests {
             ("a=x a=y", "two nodes"),
         ] {
             assert!(
-                members(words).is_err_and(|said| said.to_string().contains(why)),
+                members(words).is_err_and(|error| error.to_string().contains(why)),
                 "{words}"
             );
         }
