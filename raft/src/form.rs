@@ -436,7 +436,8 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
         let store = store.clone();
         blocking(move || StateMachine::load(machine, store)).await?
     };
-    let raft = Raft::new(identity.id, config, network, LogStore::new(store), state).await;
+    let log = LogStore::for_node(store, identity.id);
+    let raft = Raft::new(identity.id, config, network, log, state).await;
     let _ = node.raft.set(raft.map_err(std::io::Error::other)?);
     node.place.changed.notify_one();
     Ok(())
@@ -444,8 +445,9 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
 
 pub(crate) fn config(lease_ms: u64) -> Config {
     Config {
-        // Without ticks (see `timers`), these are the deadline of a heartbeat, the deadline of a vote, and the leader's lease.
+        // Without its timers (see `timers`), these are the deadline of a heartbeat, the deadline of a vote, and the leader's lease.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: lease_ms - 2,
         election_timeout_min: lease_ms - 1,
         election_timeout_max: lease_ms,
@@ -459,7 +461,7 @@ pub(crate) fn config(lease_ms: u64) -> Config {
         purge_batch_size: 256,
         // Greater than the snapshot interval; otherwise every short delay of a follower would cost a snapshot.
         replication_lag_threshold: KEPT * 10,
-        backoff: "50ms 100ms ... 500ms".to_owned(),
+        backoff: Some("50ms 100ms ... 500ms".to_owned()),
         // With five voters (three may become five), a leader without a quorum could hold two followers forever.
         quorum_loss_probe_interval: Some(lease_ms * 2),
         ..Config::default()

@@ -3,8 +3,9 @@
 //!
 //! Three voters survive the loss of one, five the loss of two; more only add cost. So a fourth member stays a learner,
 //! and with the fifth both become voters in one change. A learner that has caught up replaces a removed voter. An even
-//! number of founders stays until another node joins. Every change is one membership entry with joint consensus; if the
-//! leader fails half-way, its successor completes the change. Where all voters have sites, `placement` chooses them.
+//! number of founders stays until another node joins. A change uses joint consensus, unless every majority of the old
+//! voters intersects every majority of the new ones; if the leader fails half-way, its successor completes the change.
+//! Where all voters have sites, `placement` chooses them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -25,8 +25,8 @@
 //!
 //! Caveats:
 //!
-//! - openraft is pinned to an alpha release. A new version has to pass the storage suite here and the chaos suite
-//!   first.
+//! - openraft is pinned to an exact version, because even its patch releases change behavior. A new one has to pass
+//!   the tests here and the chaos suite first.
 //! - Two leaders may share a term (openraft's default leader id); `Lead` contains term and node.
 //! - A group of two voters that loses one store has no quorum to admit a replacement. Three voters do.
 //! - openraft logs one line per missed heartbeat, and about 100 per second without a leader. Filter them with

@@ -130,6 +130,8 @@ pub(crate) struct Node {
     pub(crate) in_group: AtomicBool,
     /// Time of the last accepted message from a leader.
     heard: Mutex<Option<Instant>>,
+    /// Notified when openraft's state, vote or membership may have changed. Its own channels also report every heartbeat.
+    pub(crate) raft_changed: Notify,
     /// The search for a group: what the operator sees of it, and the operator's decision.
     pub(crate) search: Search,
     pub(crate) hosts: Arc<Hosts>,
@@ -173,6 +175,7 @@ impl Node {
             formation: OnceLock::new(),
             in_group: AtomicBool::new(false),
             heard: Mutex::default(),
+            raft_changed: Notify::new(),
             search: Search::default(),
             hosts: parts.hosts,
             store: Mutex::new(Some(parts.store)),

@@ -58,9 +58,11 @@ pub(crate) async fn observe(node: Arc<Node>) {
             false => Duration::ZERO,
         };
         publish(&node, status);
+        node.raft_changed.notify_one();
         tokio::select! {
             biased;
-            changed = leadership.changed() => if changed.is_err() {
+            // On a follower these metrics change with every heartbeat.
+            changed = leadership.changed(), if !pace.is_zero() => if changed.is_err() {
                 return stopped(&node, raft);
             },
             changed = async {
@@ -159,7 +161,11 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
     let membership = &metrics.membership_config;
     let peer = |id: u64| membership.get_node(&id).map(|member| node.peer(id, member));
     let voters: Vec<Peer> = membership.voter_ids().filter_map(peer).collect();
-    let learners: Vec<Peer> = membership.membership().learner_ids().filter_map(peer).collect();
+    let learners: Vec<Peer> = membership
+        .membership()
+        .non_write_voter_ids()
+        .filter_map(peer)
+        .collect();
     let fatal = node.place.fatal.get().cloned().or(metrics
         .running_state
         .as_ref()
@@ -168,7 +174,7 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
     let leading = metrics.state == ServerState::Leader && fatal.is_none();
     let committed = &metrics.committed_membership_config;
     // A change is complete only when its last entry is committed: until then another leader may have to finish it.
-    let sets = [membership, committed].map(|known| known.membership().get_joint_config());
+    let sets = voter_sets(committed.get_joint_config(), membership.get_joint_config());
     let alone = voters.len() == 1 && voters.iter().all(|v| v.id == metrics.id);
     let age = quorum_ack_age(metrics, alone).filter(|_| leading);
     Status {
@@ -177,8 +183,8 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
         lead: lead(metrics, age, node.settings.leader_lease_ms()).filter(|_| leading),
         leader: metrics.current_leader.filter(|_| fatal.is_none()).and_then(peer),
         voters,
-        changing: sets.iter().any(|sets| sets.len() > 1),
-        coming: sets.iter().flat_map(|sets| coming(sets)).collect(),
+        changing: sets.len() > 1,
+        coming: sets.windows(2).flat_map(coming).collect(),
         learners,
         term: metrics.current_term,
         last_log: metrics.last_log_index.unwrap_or(0),
@@ -196,7 +202,14 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
     }
 }
 
-/// Returns the voters that are only in the new set of a joint configuration.
+/// Returns the successive sets of voters, from the committed membership to the effective one. There are several during any change,
+/// including one without joint consensus.
+fn voter_sets(committed: &[BTreeSet<u64>], effective: &[BTreeSet<u64>]) -> Vec<BTreeSet<u64>> {
+    let added = effective.iter().filter(|set| !committed.contains(set));
+    committed.iter().chain(added).cloned().collect()
+}
+
+/// Returns the voters that are only in the new set of a change.
 fn coming(sets: &[BTreeSet<u64>]) -> BTreeSet<u64> {
     match (sets.first(), sets.last()) {
         (Some(old), Some(new)) => new.difference(old).copied().collect(),
@@ -266,6 +279,17 @@ pub(crate) async fn wait(node: &Node, deadline: Duration, until: impl FnMut(&Sta
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_of_the_voters_lasts_until_it_is_committed_with_or_without_joint_consensus() {
+        let both = [BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])];
+        let (old, new) = both.split_at(1);
+        for (committed, effective) in [(old, new), (old, &both), (&both, &both), (&both, new)] {
+            assert_eq!(voter_sets(committed, effective), both);
+        }
+        assert_eq!(voter_sets(new, new), new);
+        assert_eq!(voter_sets(&[], new), new, "a new group");
+    }
 
     #[test]
     fn nodes_only_in_the_new_voter_set_are_reported_as_joining() {

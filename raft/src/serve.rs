@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use openraft::type_config::TypeConfigExt;
 use tokio::time::{Instant, timeout};
 
@@ -120,14 +120,17 @@ impl Session {
                     false => raft.append_entries(request).await,
                 };
                 let answer = answer.map_err(|e| e.to_string())?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(answer, Err(AppendError::HigherVote(_))) {
                     node.heard(at);
                 }
                 Ok(Response::Append(append_answer(answer)))
             }
             Request::Vote(ballot) => {
                 self.check_sender(&ballot.vote)?;
-                let answer = raft.vote(vote_request(ballot)).await.map_err(|e| e.to_string())?;
+                let answer = raft
+                    .vote(vote_request(raft, ballot).await?)
+                    .await
+                    .map_err(|e| e.to_string())?;
                 Ok(vote_answer(answer))
             }
             // openraft grants a pre-vote only if the candidate's log is not older than ours and we have not heard from
@@ -135,7 +138,7 @@ impl Session {
             Request::PreVote(ballot) => {
                 self.check_sender(&ballot.vote)?;
                 let answer = raft
-                    .pre_vote(vote_request(ballot))
+                    .pre_vote(vote_request(raft, ballot).await?)
                     .await
                     .map_err(|e| e.to_string())?;
                 Ok(vote_answer(answer))
@@ -242,12 +245,13 @@ impl Session {
 
 /// Processes a heartbeat without waiting for entries that are still being synced.
 ///
-/// openraft responds only after all earlier writes, so a stalled disk would end the leadership and with it the primary's lease. The response
-/// says only that this node has accepted the vote since the request arrived and has the previous entry. Both must be durable already.
+/// openraft's response can be queued behind a command that waits for the disk, so a stalled disk would end the leadership and with it the
+/// primary's lease. The response means only that this node has accepted the vote since the request arrived and has the previous entry.
+/// Both must be durable already.
 async fn heartbeat(
     raft: &Raft,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
     let (vote, previous, arrived) = (request.vote, request.prev_log_id, TypeConfig::now());
     let mut response = pin!(raft.append_entries(request));
     if let Ok(response) = timeout(HEARTBEAT_DISK_WAIT, &mut response).await {
@@ -261,7 +265,7 @@ async fn heartbeat(
             })
             .await?
     {
-        return Ok(AppendEntriesResponse::Success);
+        return Ok(Ok(previous));
     }
     response.await
 }
@@ -276,19 +280,24 @@ fn append_request(append: AppendBytes) -> Result<AppendEntriesRequest<TypeConfig
     })
 }
 
-fn append_answer(answer: AppendEntriesResponse<TypeConfig>) -> AppendAnswer {
+fn append_answer(answer: AppendResult<TypeConfig>) -> AppendAnswer {
     match answer {
-        AppendEntriesResponse::Success => AppendAnswer::Success,
-        AppendEntriesResponse::PartialSuccess(id) => AppendAnswer::Partial(id.as_ref().map(Into::into)),
-        AppendEntriesResponse::Conflict => AppendAnswer::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendAnswer::HigherVote((&vote).into()),
+        // openraft accepts all entries of a request or none.
+        Ok(_) => AppendAnswer::Success,
+        Err(AppendError::Conflict { .. }) => AppendAnswer::Conflict,
+        Err(AppendError::HigherVote(vote)) => AppendAnswer::HigherVote((&vote).into()),
     }
 }
 
-fn vote_request(ballot: BallotBytes) -> VoteRequest<TypeConfig> {
+/// Converts a vote request. openraft ignores the leader's lease only for a transfer from that leader, but the message does not name one.
+/// So a transfer counts as authorized by the current leader. No lease of a primary relies on when an election can occur.
+async fn vote_request(raft: &Raft, ballot: BallotBytes) -> Result<VoteRequest<TypeConfig>, String> {
     let mut request = VoteRequest::new(ballot.vote.into(), ballot.last.map(Into::into));
-    request.leadership_transfer = ballot.transfer;
-    request
+    if ballot.transfer {
+        let current = raft.with_raft_state(|state| *state.vote_ref()).await;
+        request.leadership_transfer_from = Some(current.map_err(|e| e.to_string())?);
+    }
+    Ok(request)
 }
 
 fn vote_answer(answer: openraft::raft::VoteResponse<TypeConfig>) -> Response {

@@ -23,8 +23,7 @@ pub struct Status {
     pub leader: Option<Peer>,
     /// Voters of the newest known membership.
     pub voters: Vec<Peer>,
-    /// A change of the voters is in progress (Raft's joint consensus): decisions need a majority of the old and one of
-    /// the new voters.
+    /// A change of the voters is in progress: decisions may need a majority of the old and one of the new voters.
     pub changing: bool,
     /// Those of `voters` that only belong to the new set of such a change; their votes do not count on their own until
     /// it is complete. Always empty on a member without a peer port.

@@ -30,11 +30,11 @@ pub(crate) async fn run(node: Arc<Node>) {
         ..Config::default()
     };
     let draw = || Duration::from_millis(range.new_rand_election_timeout::<AsyncRuntimeOf<TypeConfig>>());
-    let mut leadership = raft.server_metrics();
+    let leadership = raft.server_metrics();
     let (mut vote, mut timeout, mut round_ends) = (None, draw(), Instant::now());
     let mut has_campaigned = false;
     loop {
-        let seen = leadership.borrow_and_update().clone();
+        let seen = leadership.borrow_watched().clone();
         if seen.state == ServerState::Leader {
             if raft.trigger().heartbeat().await.is_err() {
                 return;
@@ -63,10 +63,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             continue;
         }
         tokio::select! {
+            biased;
             () = sleep_until(due) => {}
-            changed = leadership.changed() => if changed.is_err() {
-                return;
-            },
+            () = node.raft_changed.notified() => {}
         }
     }
 }

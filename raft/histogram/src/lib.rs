@@ -5,6 +5,8 @@
 //! version 0.2.3). Matriarch shows none of these values. This crate has one bucket per power of two, which is exact
 //! enough for the log line that openraft can print. `[patch]` in the workspace's `Cargo.toml` selects it. When openraft
 //! drops the dependency or the tables become small, delete this folder and that line; nothing else refers to it.
+//!
+//! openraft 0.10.2 creates histograms only with its feature `runtime-stats`, which is off here.
 
 use std::fmt;
 use std::marker::PhantomData;

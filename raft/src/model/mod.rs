@@ -33,4 +33,5 @@ mod rng;
 mod run;
 pub(crate) mod runtime;
 mod seeds;
+mod timing;
 mod world;

@@ -7,10 +7,11 @@ use std::time::Duration;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use tokio::time::timeout;
 
 use crate::fork;
 use crate::net::pool::{Pool, Pools};
@@ -99,7 +100,7 @@ fn ballot(rpc: &VoteRequest<TypeConfig>) -> BallotBytes {
     BallotBytes {
         vote: (&rpc.vote).into(),
         last: rpc.last_log_id.as_ref().map(Into::into),
-        transfer: rpc.leadership_transfer,
+        transfer: rpc.leadership_transfer_from.is_some(),
     }
 }
 
@@ -109,7 +110,7 @@ impl Client {
         self.rpc.call(request, deadline).await.map_err(unreachable)
     }
 
-    async fn append_request(&self, request: &Request) -> Result<Response, Failure> {
+    async fn append_request(&self, request: &Request, option: &RPCOption) -> Result<Response, Failure> {
         let round_trips = self.pools.round_trips();
         let deadline = self.append + round_trips.allowance();
         if self.log.is_some() {
@@ -117,9 +118,14 @@ impl Client {
         }
         // Those that fit into a round trip, as many that wait for a retransmission, and two for a slow disk.
         let most = 3 + 2 * round_trips.longest().div_duration_f32(self.heartbeat) as usize;
-        self.rpc
-            .call_repeatedly(request, deadline, (self.heartbeat, most))
+        let response = self
+            .rpc
+            .call_repeatedly(request, deadline, (self.heartbeat, most));
+        // A later response would not count, and openraft sends no newer heartbeat while it waits. The copies have the longer
+        // deadline, so that they keep their connections.
+        timeout(option.hard_ttl(), response)
             .await
+            .map_err(unreachable)?
             .map_err(unreachable)
     }
 
@@ -173,8 +179,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Failure> {
+        option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, Failure> {
         let before = match (&self.log, rpc.prev_log_id) {
             (Some(log), Some(id)) => log
                 .entry(id.index)
@@ -192,12 +198,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let previous = rpc.prev_log_id.as_ref().map(|id| id.index);
         // Read before sending: the follower had these entries when it processed the request.
         let acknowledged = self.sequence.acknowledged(self.target, &rpc.vote);
-        match self.append_request(&request).await? {
+        match self.append_request(&request, &option).await? {
             Response::Append(AppendAnswer::Success) => {
-                if let Some(last) = rpc.entries.last().map(|entry| entry.log_id.index).or(previous) {
-                    self.sequence.acknowledge(self.target, &rpc.vote, last);
+                let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+                if let Some(last) = last {
+                    self.sequence.acknowledge(self.target, &rpc.vote, last.index);
                 }
-                Ok(AppendEntriesResponse::Success)
+                Ok(Ok(last))
             }
             // openraft cannot handle this, and would count the answer as the follower's support.
             Response::Append(AppendAnswer::Conflict) if previous.is_some() && previous <= acknowledged => {
@@ -206,13 +213,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     "the peer has lost Raft log entries that it had acknowledged",
                 ))
             }
-            Response::Append(AppendAnswer::Partial(id)) => {
-                Ok(AppendEntriesResponse::PartialSuccess(id.map(Into::into)))
-            }
-            Response::Append(AppendAnswer::Conflict) => Ok(AppendEntriesResponse::Conflict),
-            Response::Append(AppendAnswer::HigherVote(vote)) => {
-                Ok(AppendEntriesResponse::HigherVote(vote.into()))
-            }
+            Response::Append(AppendAnswer::Partial(id)) => Ok(Ok(id.map(Into::into))),
+            Response::Append(AppendAnswer::Conflict) => match rpc.prev_log_id {
+                // The response has no room for a hint, so openraft finds the last common entry by bisection.
+                Some(log_id) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+                None => Err(unexpected(Response::Append(AppendAnswer::Conflict))),
+            },
+            Response::Append(AppendAnswer::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote.into()))),
             other => Err(unexpected(other)),
         }
     }

@@ -21,11 +21,25 @@ const BATCH: usize = 4 << 20;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     store: Arc<dyn Log>,
+    /// See [`LogStore::for_node`].
+    node_id: Option<u64>,
 }
 
 impl LogStore {
     pub(crate) fn new(store: Arc<dyn Log>) -> LogStore {
-        LogStore { store }
+        LogStore { store, node_id: None }
+    }
+
+    /// Returns the log with which the node `id` starts openraft. It reports a vote for another node as not committed.
+    ///
+    /// Otherwise openraft assumes that this leader has just sent a heartbeat, and takes no part in elections for a whole lease. That
+    /// protects only reads that rely on the lease, and `Group::confirm` always asks a quorum. The vote binds the node as before, because no
+    /// vote lies between its two forms. The leader's next message commits it again.
+    pub(crate) fn for_node(store: Arc<dyn Log>, id: u64) -> LogStore {
+        LogStore {
+            store,
+            node_id: Some(id),
+        }
     }
 
     fn entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -95,7 +109,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.stored_vote()
+        Ok(self.stored_vote()?.map(|vote| Vote {
+            committed: vote.committed && self.node_id.is_none_or(|id| id == vote.leader_id.node_id),
+            ..vote
+        }))
     }
 }
 

@@ -371,6 +371,15 @@ fn each_kind_of_corruption_returns_its_own_error() {
     assert!(matches!(open::<Request>(&bomb), Err(EnvelopeError::Damaged(_))));
 }
 
+#[test]
+fn an_empty_set_of_voters_is_refused() {
+    let bytes = MembershipBytes {
+        voters: vec![Vec::new()],
+        members: Vec::new(),
+    };
+    assert!(Membership::try_from(bytes).is_err());
+}
+
 proptest! {
     #[test]
     fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 1u8..22) {

@@ -126,12 +126,16 @@ impl TryFrom<MembershipBytes> for Membership {
             )
         };
         let members: BTreeMap<u64, Member> = bytes.members.into_iter().map(member).collect();
-        Membership::new(voters, members).map_err(|e| {
+        let invalid = |why: String| {
             std::io::Error::new(
                 std::io::ErrorKind::InvalidData,
-                format!("invalid Raft membership: {e}"),
+                format!("invalid Raft membership: {why}"),
             )
-        })
+        };
+        if voters.iter().any(BTreeSet::is_empty) {
+            return Err(invalid("a set of voters is empty".to_owned()));
+        }
+        Membership::new(voters, members).map_err(|e| invalid(e.to_string()))
     }
 }
 
