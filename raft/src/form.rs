@@ -62,6 +62,7 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::backoff::Backoff;
 use crate::discovery::{EmptyNode, Outcome};
 use crate::group_conflict::{self, Answers, Finding};
 use crate::machine::Machine;
@@ -79,7 +80,10 @@ use crate::wire::stored::{FormationBytes, NodeBytes};
 /// How long a majority of the founders waits for the rest before it forms the group.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Shortest and longest pause between two rounds of requests; the pause doubles.
-const ROUND: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(500));
+const ROUND: Backoff = Backoff {
+    min: Duration::from_millis(100),
+    max: Duration::from_millis(500),
+};
 /// Duration after which a search is shown to the operator. When all machines start at once, the group forms sooner.
 const SHOW_AFTER: Duration = Duration::from_secs(5);
 /// Deadline of a request for a partner's formation state.
@@ -162,7 +166,7 @@ async fn relocate(node: &Arc<Node>, record: &NodeBytes) {
                 tracing::warn!(suppressed, "{waiting}");
             }
         }
-        sleep(ROUND.1).await;
+        sleep(ROUND.max).await;
     }
 }
 
@@ -184,7 +188,7 @@ async fn may_start(node: &Arc<Node>) -> bool {
                 return node.place.fatal.get().is_none();
             }
         }
-        sleep(ROUND.1).await;
+        sleep(ROUND.max).await;
     }
     false
 }
@@ -209,7 +213,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
         origin: node.origin,
         may_form: node.settings.may_form,
     };
-    let mut pause = ROUND.0;
+    let mut failures = 0_u32;
     let mut majority_since: Option<Instant> = None;
     let begun = Instant::now();
     loop {
@@ -257,8 +261,8 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
                 }
             }
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(ROUND.1);
+        failures = failures.saturating_add(1);
+        sleep(ROUND.delay(failures)).await;
     }
 }
 
@@ -298,7 +302,7 @@ pub(crate) async fn learn_leaders(node: Arc<Node>) {
                 node.add_host(&leader);
             }
         }
-        sleep(ROUND.1).await;
+        sleep(ROUND.max).await;
     }
 }
 

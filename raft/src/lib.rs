@@ -32,6 +32,7 @@
 //! - openraft logs one line per missed heartbeat, and about 100 per second without a leader. Filter them with
 //!   [`LOG_FILTER`]; this crate logs what an operator needs to know.
 
+mod backoff;
 mod discovery;
 mod errors;
 mod exclusion;

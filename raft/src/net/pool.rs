@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::backoff::Backoff;
 use crate::machine::Peer;
 use crate::net::auth::{self, Credentials, Refusal};
 use crate::net::round_trip::RoundTrips;
@@ -22,7 +23,10 @@ use crate::wire::message::{Lane, Request, Response};
 use matriarch_watch::Latest;
 
 /// Shortest and longest backoff after a failed connection attempt.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(300));
+const BACKOFF: Backoff = Backoff {
+    min: Duration::from_millis(25),
+    max: Duration::from_millis(300),
+};
 /// Time limit for a complete handshake.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(2);
 /// TCP_USER_TIMEOUT (tcp(7)) of connections for reports and of others, in milliseconds: a connection is closed if the
@@ -264,7 +268,7 @@ impl Pool {
                         return result;
                     }
                     // A refused connection fails at once.
-                    sleep(BACKOFF.0).await;
+                    sleep(BACKOFF.min).await;
                 }
                 () = sleep(interval) => {}
             }
@@ -371,8 +375,8 @@ impl Pool {
                 let mut state = self.state();
                 state.dialing -= 1;
                 state.failures = state.failures.saturating_add(1);
-                let pause = BACKOFF.0 * 2u32.pow(state.failures.min(5) - 1);
-                state.not_before = Some((began + pause.min(BACKOFF.1)).max(Instant::now() + BACKOFF.0));
+                let pause = BACKOFF.delay(state.failures);
+                state.not_before = Some((began + pause).max(Instant::now() + BACKOFF.min));
                 state.last_error = why;
                 drop(state);
                 self.freed.notify_waiters();
