@@ -137,7 +137,8 @@ pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Sto
 /// That is safe only if the other voters are a working majority: otherwise the old vote and log may still be needed. An admission
 /// proves it, because it is committed. The admitted id is never started, and the next admission at this address replaces it.
 async fn relocate(node: &Arc<Node>, record: &NodeBytes) {
-    let (old, new) = (&record.addr, &node.settings.self_addr);
+    let old = &record.addr;
+    let new = &node.settings.self_addr;
     let waiting = format!(
         "raft.self_addr was changed from {old} to {new}; waiting for a majority of the other voters to accept that. Hint: start \
          them, or restore the previous address; only one member can be moved at a time"
@@ -247,7 +248,8 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
                     node.place.expelled.set(None);
                     node.place.set_conflict(None);
                     rebootstrap::publish_waiting(node, None);
-                    (record.generation, record.admitted) = (generation, true);
+                    record.generation = generation;
+                    record.admitted = true;
                     record.foundation = foundation;
                     node.in_group.store(true, Ordering::SeqCst);
                     put(node, Meta::Node, &record).await?;
@@ -375,7 +377,8 @@ async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Opt
 }
 
 async fn put<T: Sealed>(node: &Node, key: Meta, value: &T) -> std::io::Result<()> {
-    let (store, bytes) = (node.store()?, seal(value)?);
+    let store = node.store()?;
+    let bytes = seal(value)?;
     blocking(move || store.put(key, bytes).map_err(std::io::Error::other)).await
 }
 

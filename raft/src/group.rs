@@ -85,10 +85,8 @@ impl Group {
 
     /// Returns the round-trip time to each other voter that has recently responded, in milliseconds.
     pub fn round_trips_ms(&self) -> BTreeMap<u64, u64> {
-        let (known, voters) = (
-            self.node.pools.round_trips().known(),
-            self.node.status.latest().voters,
-        );
+        let known = self.node.pools.round_trips().known();
+        let voters = self.node.status.latest().voters;
         voters
             .iter()
             .filter_map(|voter| Some((voter.id, known.get(&voter.id)?.as_millis() as u64)))
@@ -176,11 +174,12 @@ impl Group {
         }
         raft.trigger().transfer_leader(to).await.map_err(not_leading)?;
         let gone = |status: &Status| status.lead != Some(term);
-        match observe::wait(&self.node, HAND_OVER, gone).await {
-            true => Ok(()),
-            false => Err(not_leading(format!(
+        if observe::wait(&self.node, HAND_OVER, gone).await {
+            Ok(())
+        } else {
+            Err(not_leading(format!(
                 "node {to} did not take over within {HAND_OVER:?}"
-            ))),
+            )))
         }
     }
 

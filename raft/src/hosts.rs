@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn the_admission_of_a_named_leader_expires() {
-        let (hosts, now) = (Hosts::default(), Instant::now());
+        let hosts = Hosts::default();
+        let now = Instant::now();
         hosts.add_leader("Leader:2222", now);
         assert!(hosts.admits("leader", now) && !hosts.admits("other", now));
         assert!(!hosts.admits("leader", now + NAMED_FOR));

@@ -275,10 +275,11 @@ fn voters_without(
 /// Returns the voters that would result if the leader `by` removed `id` now.
 pub(crate) fn voters_after_removal(node: &Node, raft: &Raft, by: u64, id: u64) -> BTreeSet<u64> {
     let membership = metrics(raft).membership_config;
-    match membership.voter_ids().any(|voter| voter == id) {
-        true => by_site(node, raft, by, Some(id))
-            .unwrap_or_else(|| voters_without(&membership, by, id, |id, _| is_caught_up(raft, id))),
-        false => membership.voter_ids().collect(),
+    if membership.voter_ids().any(|voter| voter == id) {
+        by_site(node, raft, by, Some(id))
+            .unwrap_or_else(|| voters_without(&membership, by, id, |id, _| is_caught_up(raft, id)))
+    } else {
+        membership.voter_ids().collect()
     }
 }
 

@@ -64,14 +64,16 @@ async fn advance(node: &Node, members: BTreeSet<u64>) {
 
 /// Sends the sequence numbers to these members; returns the addresses of those that answered.
 async fn send_numbers(node: &Node, members: &BTreeMap<u64, String>) -> BTreeSet<String> {
-    let (mut calls, known) = (JoinSet::new(), node.pools.round_trips().known());
+    let mut calls = JoinSet::new();
+    let known = node.pools.round_trips().known();
     for (&id, addr) in members {
         let request = Request::Sequence(node.place.sequence.numbers_for(id));
         for lane in ELECTION_LANES
             .into_iter()
             .filter(|_| known.get(&id) >= Some(&DISTANT))
         {
-            let (pool, request) = (node.pools.pool(addr, id, lane), request.clone());
+            let pool = node.pools.pool(addr, id, lane);
+            let request = request.clone();
             tokio::spawn(async move { pool.call(&request, DEADLINE).await });
         }
         let pool = node.pools.pool(addr, id, Lane::Message);
@@ -97,14 +99,16 @@ async fn survey(node: &Arc<Node>, raft: &Raft, addrs: BTreeSet<String>) {
     let membership = metrics(raft).membership_config;
     let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
     let voters = voters.map(|member| member.addr.clone()).collect();
-    let (settings, place) = (&node.settings, &node.place);
+    let settings = &node.settings;
+    let place = &node.place;
     let conflict = match group_conflict::judge(&settings.self_addr, &node.group_state(), &voters, &answers) {
         Some(Finding::Excluded(exclusion)) => return place.exclude(settings, &exclusion),
         Some(Finding::Conflict(conflict)) => Some(conflict),
         None => None,
     };
     let is_lost = |conflict: &Option<Conflict>| matches!(conflict, Some(Conflict::MajorityLost { .. }));
-    let (needs, needed) = (is_lost(&conflict), is_lost(&place.conflict()));
+    let needs = is_lost(&conflict);
+    let needed = is_lost(&place.conflict());
     if needs || needed {
         // Before the conflict is published: an operator may run the recovery at once.
         let dir = settings.data_dir.clone();

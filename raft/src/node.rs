@@ -231,9 +231,10 @@ impl Node {
 
     /// Converts a member of the membership to a `Peer`.
     pub(crate) fn peer(&self, id: u64, member: &Member) -> Peer {
-        let name = match id == self.place.identity().id {
-            true => self.settings.name.clone(),
-            false => lock(&self.place.names).get(&id).cloned().unwrap_or_default(),
+        let name = if id == self.place.identity().id {
+            self.settings.name.clone()
+        } else {
+            lock(&self.place.names).get(&id).cloned().unwrap_or_default()
         };
         Peer {
             id,

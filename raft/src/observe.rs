@@ -41,7 +41,8 @@ pub(crate) async fn observe(node: Arc<Node>) {
     let Some(raft) = node.raft.get() else {
         return;
     };
-    let (mut changes, mut leadership) = (raft.metrics(), raft.server_metrics());
+    let mut changes = raft.metrics();
+    let mut leadership = raft.server_metrics();
     let mut members = BTreeSet::new();
     loop {
         // Copied, because openraft's core waits while a borrow is held.
@@ -53,9 +54,10 @@ pub(crate) async fn observe(node: Arc<Node>) {
         // openraft publishes the leadership metrics before the complete ones.
         let behind = (&first.state, &first.vote, &first.membership_config)
             != (&now.state, &now.vote, &now.membership_config);
-        let pace = match status.lead.is_some() && !behind {
-            true => ACK_INTERVAL,
-            false => Duration::ZERO,
+        let pace = if status.lead.is_some() && !behind {
+            ACK_INTERVAL
+        } else {
+            Duration::ZERO
         };
         publish(&node, status);
         node.raft_changed.notify_one();

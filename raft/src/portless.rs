@@ -32,9 +32,10 @@ const RETRY: Duration = Duration::from_millis(200);
 
 /// Returns the address for the handshake. A member without a port uses a unique text that cannot be dialled.
 pub(crate) fn address(self_addr: &str, incarnation: u64) -> String {
-    match self_addr.is_empty() {
-        true => format!("portless-{incarnation:016x}"),
-        false => self_addr.to_owned(),
+    if self_addr.is_empty() {
+        format!("portless-{incarnation:016x}")
+    } else {
+        self_addr.to_owned()
     }
 }
 
@@ -102,7 +103,8 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
 
 /// Returns whether the update comes from the group that this member follows, or from one that replaces it.
 fn may_follow(node: &Node, known: &WatchBytes, update: &WatchBytes) -> bool {
-    let (ours, theirs) = (known.foundation, update.foundation);
+    let ours = known.foundation;
+    let theirs = update.foundation;
     !ours.is_known() || theirs == ours || theirs.supersedes(ours) || node.inbox.is_vacant()
 }
 
@@ -115,14 +117,17 @@ fn apply_update(
     let later = update.foundation != known.foundation || update.applied > known.applied;
     if let Some(state) = update.state.as_ref().filter(|_| later) {
         machine.restore(state).map_err(|halt| halt.why)?;
-        (known.applied, known.foundation) = (update.applied, update.foundation);
+        known.applied = update.applied;
+        known.foundation = update.foundation;
     } else if update.foundation != known.foundation {
         // The voter sent no state because the index is the same in both groups: ask for it.
         known.applied = 0;
     }
     node.place.expelled.set(None);
-    (known.term, known.leader) = (update.term, update.leader);
-    (known.voters, known.learners) = (update.voters, update.learners);
+    known.term = update.term;
+    known.leader = update.leader;
+    known.voters = update.voters;
+    known.learners = update.learners;
     publish(node, known);
     Ok(())
 }

@@ -236,7 +236,8 @@ fn replay(store: &dyn Log, machine: &mut dyn Machine) -> std::io::Result<(LogIdB
         machine.restore(&snapshot.snapshot).map_err(halted)?;
         membership = snapshot.meta.last_membership.membership().clone();
         if let Some(at) = &snapshot.meta.last_log_id {
-            (last, from) = (at.into(), at.index + 1);
+            last = at.into();
+            from = at.index + 1;
         }
     }
     for (_, bytes) in store

@@ -111,13 +111,15 @@ impl Session {
             Request::Append(append) => {
                 self.check_sender(&append.vote)?;
                 let at = Instant::now();
-                let (previous, request) = (append.previous_checksum, append_request(append)?);
+                let previous = append.previous_checksum;
+                let request = append_request(append)?;
                 if previous.is_some() || !request.entries.is_empty() {
                     self.check_history(node, raft, &request, previous)?;
                 }
-                let answer = match self.lane == Lane::Heartbeat && request.entries.is_empty() {
-                    true => heartbeat(raft, request).await,
-                    false => raft.append_entries(request).await,
+                let answer = if self.lane == Lane::Heartbeat && request.entries.is_empty() {
+                    heartbeat(raft, request).await
+                } else {
+                    raft.append_entries(request).await
                 };
                 let answer = answer.map_err(|e| e.to_string())?;
                 if !matches!(answer, Err(AppendError::HigherVote(_))) {
@@ -183,12 +185,13 @@ impl Session {
 
     /// Checks that the peer sends its own vote and not another node's.
     fn check_sender(&self, vote: &VoteBytes) -> Result<(), String> {
-        match vote.node == self.peer.id {
-            true => Ok(()),
-            false => Err(format!(
+        if vote.node == self.peer.id {
+            Ok(())
+        } else {
+            Err(format!(
                 "invalid Raft message: node {} sent it on behalf of node {}",
                 self.peer.id, vote.node
-            )),
+            ))
         }
     }
 
@@ -252,7 +255,9 @@ async fn heartbeat(
     raft: &Raft,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
-    let (vote, previous, arrived) = (request.vote, request.prev_log_id, TypeConfig::now());
+    let vote = request.vote;
+    let previous = request.prev_log_id;
+    let arrived = TypeConfig::now();
     let mut response = pin!(raft.append_entries(request));
     if let Ok(response) = timeout(HEARTBEAT_DISK_WAIT, &mut response).await {
         return response;

@@ -100,7 +100,8 @@ pub(crate) fn assemble(
         Arc::new(move |peer| place.introduce(peer))
     };
     let on_exclusion = {
-        let (settings, place) = (settings.clone(), place.clone());
+        let settings = settings.clone();
+        let place = place.clone();
         Arc::new(move |exclusion| place.exclude(&settings, &exclusion))
     };
     let dialer = Dialer {
@@ -171,11 +172,9 @@ pub(crate) fn normalized(host: &str) -> String {
 
 fn check(settings: &Settings) -> Result<(), StartError> {
     let wrong = |why: String| Err(StartError::Settings(why));
-    let (heartbeat, min, max) = (
-        settings.heartbeat_ms,
-        settings.election_min_ms,
-        settings.election_max_ms,
-    );
+    let heartbeat = settings.heartbeat_ms;
+    let min = settings.election_min_ms;
+    let max = settings.election_max_ms;
     if heartbeat == 0 || heartbeat * 3 > min || min >= max {
         return wrong(format!(
             "heartbeat_interval is {heartbeat} ms, election_min {min} ms and election_max {max} ms, but heartbeat_interval \

@@ -31,7 +31,9 @@ pub(crate) async fn run(node: Arc<Node>) {
     };
     let draw = || Duration::from_millis(range.new_rand_election_timeout::<AsyncRuntimeOf<TypeConfig>>());
     let leadership = raft.server_metrics();
-    let (mut vote, mut timeout, mut round_ends) = (None, draw(), Instant::now());
+    let mut vote = None;
+    let mut timeout = draw();
+    let mut round_ends = Instant::now();
     let mut has_campaigned = false;
     loop {
         let seen = leadership.borrow_watched().clone();
@@ -59,7 +61,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             if raft.trigger().elect(true).await.is_err() {
                 return;
             }
-            (vote, timeout, has_campaigned) = (None, draw(), is_alone);
+            vote = None;
+            timeout = draw();
+            has_campaigned = is_alone;
             continue;
         }
         tokio::select! {

@@ -97,8 +97,10 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
     discard_unfinished_snapshots(&copy)?;
     let (answer, outcome) = sync_channel(1);
     let inspect = {
-        let (dir, copy, database, options) =
-            (dir.to_owned(), copy.clone(), database.clone(), options.clone());
+        let dir = dir.to_owned();
+        let copy = copy.clone();
+        let database = database.clone();
+        let options = options.clone();
         let subject = Subject {
             database: database.clone(),
             copy: copy.clone(),

@@ -154,7 +154,8 @@ fn a_damaged_identity_or_count_is_refused() {
         change(&path, |bytes| bytes[at] ^= 0x10);
     }
     for name in ["identity", "synced", "log/db"] {
-        let (path, aside) = (dir.path().join(name), dir.path().join("aside"));
+        let path = dir.path().join(name);
+        let aside = dir.path().join("aside");
         fs::rename(&path, &aside).unwrap();
         assert!(matches!(refused(dir.path(), name), StorageError::Corrupt { .. }));
         fs::rename(&aside, &path).unwrap();
@@ -245,7 +246,8 @@ fn a_flipped_byte_anywhere_is_refused_or_harmless() {
         .filter(|(path, bytes)| path.starts_with(dir.path().join("log")) && !bytes.is_empty())
         .collect();
     let database = files.iter().find(|(path, _)| path.ends_with("db")).unwrap();
-    let (mut refusals, mut harmless) = (0, 0);
+    let mut refusals = 0;
+    let mut harmless = 0;
     for round in 0..60_usize {
         // Damages sled's small files sometimes, otherwise the large one.
         let (path, bytes) = if round % 4 == 0 {

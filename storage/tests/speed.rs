@@ -25,7 +25,9 @@ fn single_commits_against_append_and_fdatasync() {
     let store = Store::open(&dir.path().join("store"), "herd", Options::default()).unwrap();
     let mut raw = std::fs::File::create(dir.path().join("raw")).unwrap();
     let mut next = 0;
-    let (mut floor, mut ours, mut batched) = (Vec::new(), Vec::new(), Vec::new());
+    let mut floor = Vec::new();
+    let mut ours = Vec::new();
+    let mut batched = Vec::new();
     for _ in 0..ROUNDS {
         // The two alternate, so that other load affects both.
         time(&mut floor, COMMITS, || {
@@ -36,11 +38,9 @@ fn single_commits_against_append_and_fdatasync() {
         time(&mut batched, COMMITS / 10, || commit(&store, &mut next, 64));
         store.purge_to(next - 100, Vec::new()).unwrap();
     }
-    let (floor, ours, batched) = (
-        summary("raw append + fdatasync", 1, floor),
-        summary("store, 1 a sync", 1, ours),
-        summary("store, 64 a sync", 64, batched),
-    );
+    let floor = summary("raw append + fdatasync", 1, floor);
+    let ours = summary("store, 1 a sync", 1, ours);
+    let batched = summary("store, 64 a sync", 64, batched);
     println!(
         "store / floor: {:.2} single, {:.1} batched",
         ours / floor,

@@ -137,7 +137,8 @@ impl Disk {
     /// Replaces the disk by an empty one.
     pub(crate) fn wipe(&self) {
         let mut state = self.state();
-        (state.durable, state.current) = Default::default();
+        state.durable = Default::default();
+        state.current = Default::default();
         state.pending.clear();
     }
 
@@ -163,9 +164,10 @@ pub(crate) struct Handle {
 impl Handle {
     fn alive(&self) -> Result<MutexGuard<'_, State>, StorageError> {
         let state = self.disk.state();
-        match state.life == self.life {
-            true => Ok(state),
-            false => Err(StorageError::Closed),
+        if state.life == self.life {
+            Ok(state)
+        } else {
+            Err(StorageError::Closed)
         }
     }
 
@@ -220,7 +222,8 @@ impl Log for Handle {
             .map_or(Duration::ZERO, |end| end - Instant::now());
         drop(state);
         let pause = Duration::from_millis(self.world.dice().within(0, 4));
-        let (disk, life) = (self.disk.clone(), self.life);
+        let disk = self.disk.clone();
+        let life = self.life;
         tokio::spawn(async move {
             tokio::time::sleep(stalled + pause).await;
             let mut state = disk.state();

@@ -87,8 +87,11 @@ impl Wire {
             _ => delays.len(),
         };
         for delay in delays.into_iter().take(copies) {
-            let (world, from) = (self.world.clone(), self.site);
-            let (hello, bytes, reply) = (hello.clone(), bytes.clone(), reply.take());
+            let world = self.world.clone();
+            let from = self.site;
+            let hello = hello.clone();
+            let bytes = bytes.clone();
+            let reply = reply.take();
             tokio::spawn(async move {
                 sleep(Duration::from_millis(delay)).await;
                 arrive(&world, from, to, hello, &bytes, reply);
@@ -122,7 +125,8 @@ fn arrive(world: &Arc<World>, from: usize, to: usize, hello: Hello, bytes: &[u8]
     };
     node.place.introduce(peer.clone());
     let request: Request = open(bytes).unwrap();
-    let (world, served) = (world.clone(), node.clone());
+    let world = world.clone();
+    let served = node.clone();
     node.spawn(async move {
         let response = Session::new(peer, hello.lane).serve(&served, request).await;
         go_back(&world, to, from, reply, Ok(response));

@@ -109,7 +109,8 @@ async fn replace(world: &Arc<World>) -> bool {
     world.start(site);
     for _ in 0..1000 {
         sleep(Duration::from_millis(20)).await;
-        let (voters, id) = (world.voters(), world.id_of(site));
+        let voters = world.voters();
+        let id = world.id_of(site);
         if id != 0 && voters.values().any(|voter| *voter == id) && voters.len() == world.count() {
             return true;
         }
@@ -152,11 +153,13 @@ async fn inject_fault(world: &Arc<World>) {
         }
         7 => isolate(world, world.leader().unwrap_or_else(|| any(world))),
         8 => {
-            let (site, out) = (any(world), world.dice().chance(500));
+            let site = any(world);
+            let out = world.dice().chance(500);
             for other in (0..count).filter(|other| *other != site) {
-                match out {
-                    true => set_cut(world, site, other),
-                    false => set_cut(world, other, site),
+                if out {
+                    set_cut(world, site, other);
+                } else {
+                    set_cut(world, other, site);
                 }
             }
         }
@@ -180,7 +183,9 @@ async fn inject_fault(world: &Arc<World>) {
                 "weather: {lost} lost, {doubled} doubled, up to {slow} ms"
             ));
             let mut conditions = world.conditions();
-            (conditions.lost, conditions.doubled, conditions.slow) = (lost, doubled, slow);
+            conditions.lost = lost;
+            conditions.doubled = doubled;
+            conditions.slow = slow;
         }
         13 => {
             world.judge().note("the next voter dies");

@@ -66,7 +66,8 @@ fn no_committed_entry_is_lost_under_random_faults() {
 #[test]
 fn a_seed_replays_exactly() {
     for seed in [3, 4] {
-        let (first, second) = (run(seed, Mutation::Nothing), run(seed, Mutation::Nothing));
+        let first = run(seed, Mutation::Nothing);
+        let second = run(seed, Mutation::Nothing);
         let parted = first.trace.iter().zip(&second.trace).position(|(a, b)| a != b);
         if let Some(line) = parted {
             panic!(

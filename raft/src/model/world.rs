@@ -301,7 +301,8 @@ impl World {
         if !self.trap.swap(false, Ordering::SeqCst) {
             return;
         }
-        let (world, dies) = (self.clone(), self.dice().within(1, 4));
+        let world = self.clone();
+        let dies = self.dice().within(1, 4);
         tokio::spawn(async move {
             sleep(Duration::from_millis(dies)).await;
             world.crash(site);
@@ -389,11 +390,12 @@ impl World {
         };
         let whole = timeout(within, whole).await.is_ok();
         let mut judge = self.judge();
-        match whole {
-            true => judge.healed_in = judge.healed_in.max(Some(begun.elapsed())),
-            false => judge.blame(format!(
+        if whole {
+            judge.healed_in = judge.healed_in.max(Some(begun.elapsed()));
+        } else {
+            judge.blame(format!(
                 "liveness: not whole {within:?} after everything was mended"
-            )),
+            ));
         }
         whole
     }

@@ -114,7 +114,8 @@ impl Credentials {
 
     /// Reloads passwords and certificates. Returns the serial number of this member's certificate if it changed.
     pub(crate) fn reload(&self, settings: &Settings) -> Result<Option<String>, StartError> {
-        let (passwords, tls) = (passwords(settings), Tls::new(settings)?);
+        let passwords = passwords(settings);
+        let tls = Tls::new(settings)?;
         let mut secrets = self.secrets.write().unwrap_or_else(PoisonError::into_inner);
         let revokes = secrets.allows_more_than(&passwords, &settings.partners, &tls);
         let serial = tls
@@ -247,14 +248,13 @@ pub(crate) async fn call(
     if !(PROTOCOL.0..=PROTOCOL.1).contains(&welcome.protocol) {
         return Err(Refusal::Protocol(welcome.protocol, welcome.protocol));
     }
-    let keys = match exchanges.is_empty() && welcome.shares.is_empty() {
-        true => vec![Vec::new()],
-        false => {
-            let pairs = exchanges.into_iter().zip(&welcome.shares);
-            pairs
-                .map(|(exchange, share)| finish_exchange(exchange, share))
-                .collect()
-        }
+    let keys = if exchanges.is_empty() && welcome.shares.is_empty() {
+        vec![Vec::new()]
+    } else {
+        let pairs = exchanges.into_iter().zip(&welcome.shares);
+        pairs
+            .map(|(exchange, share)| finish_exchange(exchange, share))
+            .collect()
     };
     check_name(&welcome.name, certified.as_ref())?;
     check_authorized(mine, &secrets, &welcome.name, certified.as_ref(), addr)?;
@@ -283,7 +283,8 @@ pub(crate) async fn call(
         Acceptance::Behind(remembered) => remembered,
         Acceptance::NotReady => return Err(Refusal::Rejected("the peer has not joined a Raft group yet")),
         Acceptance::Foreign => {
-            let (mine, theirs) = (me.foundation, welcome.foundation);
+            let mine = me.foundation;
+            let theirs = welcome.foundation;
             return Err(Refusal::Foreign { mine, theirs });
         }
     };
@@ -335,7 +336,9 @@ pub(crate) async fn answer(
         (true, false) | (false, true) => return Err(Refusal::Password),
         (false, false) => {
             // Unauthenticated callers cause this computation, so it must not run on the thread that renews the lease.
-            let (mine, secrets, theirs) = (mine.clone(), secrets.clone(), hello.shares.clone());
+            let mine = mine.clone();
+            let secrets = secrets.clone();
+            let theirs = hello.shares.clone();
             let computation = tokio::task::spawn_blocking(move || answer_exchanges(&mine, &secrets, &theirs));
             computation.await.map_err(std::io::Error::other)?
         }
@@ -380,7 +383,8 @@ pub(crate) async fn answer(
         }
         Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a Raft group yet")),
         Acceptance::Foreign => {
-            let (mine, theirs) = (me.foundation, hello.foundation);
+            let mine = me.foundation;
+            let theirs = hello.foundation;
             return Err(Refusal::Foreign { mine, theirs });
         }
     }
@@ -590,7 +594,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn the_handshake_exchanges_node_names() {
-        let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
+        let a = credentials(&["x"], "a", None);
+        let b = credentials(&["x"], "b", None);
         let (called, caller) = connect_pair(&a, &b).await;
         assert_eq!(
             called.map(|(_, welcome)| (welcome.name, welcome.id)).unwrap(),
@@ -607,7 +612,8 @@ pub(crate) mod tests {
             (&[], &["x"]),
             (&["x", "y"], &["z"]),
         ] {
-            let (a, b) = (credentials(mine, "a", None), credentials(theirs, "b", None));
+            let a = credentials(mine, "a", None);
+            let b = credentials(theirs, "b", None);
             let (called, caller) = connect_pair(&a, &b).await;
             assert!(called.is_err(), "{mine:?} {theirs:?}");
             assert!(matches!(caller, Err(Refusal::Password)), "{mine:?} {theirs:?}");
@@ -623,7 +629,8 @@ pub(crate) mod tests {
             (&["new", "old"], &["old", "new"]),
             (&["old", "new"], &["new"]),
         ] {
-            let (a, b) = (credentials(mine, "a", None), credentials(theirs, "b", None));
+            let a = credentials(mine, "a", None);
+            let b = credentials(theirs, "b", None);
             let (called, caller) = connect_pair(&a, &b).await;
             assert!(called.is_ok() && caller.is_ok(), "{mine:?} {theirs:?}");
         }
@@ -642,7 +649,8 @@ pub(crate) mod tests {
 
     #[test]
     fn connections_are_closed_when_their_ca_is_removed_or_a_password_is_first_set() {
-        let (ours, other) = (Authority::new(), Authority::new());
+        let ours = Authority::new();
+        let other = Authority::new();
         let files = ours.files("a", 1);
         let [own, foreign] =
             [&ours, &other].map(|a| std::fs::read_to_string(a.dir.path().join("ca")).unwrap());
@@ -665,16 +673,19 @@ pub(crate) mod tests {
     /// Two honest sides, each connected to a relay that forwards every frame unchanged.
     #[tokio::test]
     async fn a_relayed_handshake_is_refused() {
-        let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
+        let a = credentials(&["x"], "a", None);
+        let b = credentials(&["x"], "b", None);
         let between = credentials(&[], "between", None);
-        let ((from_a, to_between), (from_between, to_b)) = (connection().await, connection().await);
+        let (from_a, to_between) = connection().await;
+        let (from_between, to_b) = connection().await;
         let relay = async {
             let secrets = between.secrets();
             let (to_a, to_b) = tokio::join!(
                 secrets.tls.acceptor.accept(to_between),
                 secrets.tls.connector.connect(server_name(), from_between)
             );
-            let (mut to_a, mut to_b) = (to_a.unwrap(), to_b.unwrap());
+            let mut to_a = to_a.unwrap();
+            let mut to_b = to_b.unwrap();
             let _ = tokio::io::copy_bidirectional(&mut to_a, &mut to_b).await;
             let _ = to_a.shutdown().await;
             let mut rest = Vec::new();
@@ -691,7 +702,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn an_id_not_derived_from_its_address_is_refused() {
-        let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
+        let a = credentials(&["x"], "a", None);
+        let b = credentials(&["x"], "b", None);
         let forged = Identity {
             id: identity(&b).id,
             ..Identity::default()
@@ -804,7 +816,8 @@ pub(crate) mod tests {
     async fn both_sides_require_the_certificate_to_match_the_node_name() {
         let authority = Authority::new();
         let member = |name: &str| credentials(&["x"], name, Some(authority.files(name, 1)));
-        let (a, b) = (member("a"), member("b"));
+        let a = member("a");
+        let b = member("b");
         let (called, caller) = connect_pair(&a, &b).await;
         assert!(called.is_ok() && caller.is_ok());
         let lying = |files: TlsFiles| {
@@ -828,7 +841,8 @@ pub(crate) mod tests {
     async fn without_a_password_a_ca_signed_certificate_of_a_non_member_is_refused() {
         let authority = Authority::new();
         let member = |name: &str, passwords| credentials(passwords, name, Some(authority.files(name, 1)));
-        let (a, printer) = (member("a", &[]), member("printer", &[]));
+        let a = member("a", &[]);
+        let printer = member("printer", &[]);
         let (_, caller) = connect_pair(&printer, &a).await;
         assert!(matches!(caller, Err(Refusal::NotMember(_))));
         let (called, _) = connect_pair(&a, &printer).await;
@@ -840,7 +854,8 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn a_revoked_certificate_is_refused_on_both_sides() {
         let authority = Authority::new();
-        let (files, revoked) = (authority.files("a", 1), authority.files("b", 2));
+        let files = authority.files("a", 1);
+        let revoked = authority.files("b", 2);
         let a = credentials(&[], "a", Some(authority.revoking(files.clone(), 2)));
         let b = credentials(&[], "b", Some(revoked));
         let (_, caller) = connect_pair(&b, &a).await;

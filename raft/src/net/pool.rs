@@ -108,9 +108,12 @@ pub(crate) struct Dialer {
 impl Dialer {
     /// Records whether a peer's port refuses connections.
     fn note_refusal(&self, to: u64, refuses: bool) {
-        self.refusing.send_if_modified(|refusing| match refuses {
-            true => refusing.insert(to),
-            false => refusing.remove(&to),
+        self.refusing.send_if_modified(|refusing| {
+            if refuses {
+                refusing.insert(to)
+            } else {
+                refusing.remove(&to)
+            }
         });
     }
 
@@ -247,12 +250,15 @@ impl Pool {
         (interval, most): (Duration, usize),
     ) -> Result<Response, CallError> {
         let (results, mut arrived) = mpsc::unbounded_channel();
-        let (until, mut awaited) = (Instant::now() + deadline, 0);
+        let until = Instant::now() + deadline;
+        let mut awaited = 0;
         while Instant::now() < until {
             if self.state().copies < most.min(IDLE) {
                 self.state().copies += 1;
                 awaited += 1;
-                let (pool, request, results) = (self.clone(), request.clone(), results.clone());
+                let pool = self.clone();
+                let request = request.clone();
+                let results = results.clone();
                 tokio::spawn(async move {
                     let result = pool.call(&request, deadline).await;
                     pool.state().copies -= 1;
@@ -292,12 +298,13 @@ impl Pool {
 
     fn sealed(&self, request: &Request) -> Result<Vec<u8>, CallError> {
         let bytes = seal(request).map_err(|e| CallError::NotSent(e.to_string()))?;
-        match bytes.len() > self.lane.frame_limit() {
-            true => Err(CallError::NotSent(format!(
+        if bytes.len() > self.lane.frame_limit() {
+            Err(CallError::NotSent(format!(
                 "a request of {} bytes exceeds the frame size limit",
                 bytes.len()
-            ))),
-            false => Ok(bytes),
+            )))
+        } else {
+            Ok(bytes)
         }
     }
 

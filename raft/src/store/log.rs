@@ -57,7 +57,8 @@ impl LogStore {
 
     /// Stores a value durably: a vote must be durable before it is sent.
     async fn put<T: Sealed>(&self, key: Meta, value: &T) -> io::Result<()> {
-        let (store, bytes) = (self.store.clone(), seal(value)?);
+        let store = self.store.clone();
+        let bytes = seal(value)?;
         blocking(move || store.put(key, bytes).map_err(io::Error::other)).await
     }
 
@@ -177,7 +178,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        let (store, pointer) = (self.store.clone(), seal(&LogIdBytes::from(&log_id))?);
+        let store = self.store.clone();
+        let pointer = seal(&LogIdBytes::from(&log_id))?;
         blocking(move || store.purge_to(log_id.index, pointer).map_err(io::Error::other)).await
     }
 }

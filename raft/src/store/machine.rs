@@ -121,7 +121,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (store, snapshot) = (self.store.clone(), self.snapshot.clone());
+        let store = self.store.clone();
+        let snapshot = self.snapshot.clone();
         blocking(move || {
             save_snapshot(store.as_ref(), &snapshot.meta, &snapshot.snapshot)?;
             Ok(snapshot)
@@ -180,13 +181,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> Result<(), io::Error> {
-        let (store, saved) = (
-            self.store.clone(),
-            Snapshot {
-                meta: meta.clone(),
-                snapshot,
-            },
-        );
+        let store = self.store.clone();
+        let saved = Snapshot {
+            meta: meta.clone(),
+            snapshot,
+        };
         let saved = blocking(move || {
             save_snapshot(store.as_ref(), &saved.meta, &saved.snapshot)?;
             Ok(saved)

@@ -110,7 +110,8 @@ fn handshake(text: &mut Text) {
         ..hello.clone()
     });
     text.add(hello);
-    let (cluster, name) = ("demo".to_owned(), "n1".to_owned());
+    let cluster = "demo".to_owned();
+    let name = "n1".to_owned();
     text.add(Welcome {
         protocol: 3,
         cluster,
@@ -265,7 +266,8 @@ fn stored_and_sent_types_keep_their_encoding() {
     handshake(&mut text);
     requests(&mut text);
     responses(&mut text);
-    let (ours, recorded) = (text.0.as_str(), include_str!("golden.txt"));
+    let ours = text.0.as_str();
+    let recorded = include_str!("golden.txt");
     for (value, bytes) in values(recorded) {
         assert!(
             values(ours).any(|(_, ours)| ours == bytes),

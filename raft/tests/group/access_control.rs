@@ -113,7 +113,8 @@ async fn garbage_oversized_frames_and_idle_connections_are_closed_without_a_resp
     // With too many connections the oldest are closed at once, and a member can still join.
     let mut closed_early = false;
     for _ in 0..ATTEMPTS {
-        let (mut connections, began) = (Vec::new(), Instant::now());
+        let mut connections = Vec::new();
+        let began = Instant::now();
         for _ in 0..200 {
             connections.push(TcpStream::connect(&addr).await.unwrap());
         }

@@ -267,8 +267,10 @@ async fn a_voter_takes_over_only_from_the_leader_that_it_names() {
         cluster.start(i).await;
     }
     let leader = cluster.founded().await;
-    let (to, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (old, id) = (cluster.id(leader).await, cluster.id(to).await);
+    let to = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
+    let old = cluster.id(leader).await;
+    let id = cluster.id(to).await;
     cluster
         .wait(leader, "a level voter", |s| s.peers_level.contains(&(id, true)))
         .await;
@@ -290,7 +292,8 @@ async fn direct_messages_carry_the_authenticated_sender_name() {
         cluster.start(i).await;
     }
     let leader = cluster.founded().await;
-    let (from, to) = (cluster.group((leader + 1) % 3).clone(), cluster.id(leader).await);
+    let from = cluster.group((leader + 1) % 3).clone();
+    let to = cluster.id(leader).await;
     let knows = |s: &matriarch_raft::Status| s.voters.iter().any(|voter| voter.id == to);
     cluster
         .wait((leader + 1) % 3, "the follower that knows its voters", knows)
@@ -375,7 +378,8 @@ async fn a_start_replays_only_the_most_recent_entries() {
         cluster.group(0).propose(b"command".to_vec()).await.unwrap();
     }
     cluster.close().await;
-    let (settings, replayed) = (cluster.settings(0), Arc::new(AtomicUsize::new(0)));
+    let settings = cluster.settings(0);
+    let replayed = Arc::new(AtomicUsize::new(0));
     let machine = Box::new(Counter(replayed.clone()));
     let recovery = tokio::task::spawn_blocking(move || recover(&settings, machine, |_, state| Ok(state)));
     recovery.await.unwrap().unwrap();

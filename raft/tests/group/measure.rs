@@ -46,7 +46,8 @@ fn cpu() -> Duration {
 async fn idle_cpu_of_three_nodes() {
     let mut cluster = three().await;
     sleep(Duration::from_secs(2)).await;
-    let (before, began) = (cpu(), Instant::now());
+    let before = cpu();
+    let began = Instant::now();
     sleep(Duration::from_secs(20)).await;
     let share = (cpu() - before).as_secs_f64() / began.elapsed().as_secs_f64() * 100.0;
     println!(

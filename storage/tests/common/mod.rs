@@ -87,9 +87,11 @@ fn write(store: &Store) -> Result<(), StorageError> {
         let burst = chance.below(6);
         for _ in 0..burst {
             generation += 1;
-            let (index, bytes) = (next, entry(next, generation, chance.below(40)));
+            let index = next;
+            let bytes = entry(next, generation, chance.below(40));
             next += 1;
-            let (answer, line) = (answer.clone(), format!("append {index} {generation}"));
+            let answer = answer.clone();
+            let line = format!("append {index} {generation}");
             store.append(
                 vec![(index, bytes)],
                 Box::new(move |result| drop(answer.send(result.map(|()| line)))),
@@ -224,7 +226,10 @@ impl Judge {
                 ));
             }
         }
-        (self.acknowledged, self.vote, self.purged, self.purging) = (found, vote, purged, purged);
+        self.acknowledged = found;
+        self.vote = vote;
+        self.purged = purged;
+        self.purging = purged;
         Ok(())
     }
 }

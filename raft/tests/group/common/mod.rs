@@ -103,7 +103,8 @@ pub(crate) fn addresses(n: usize) -> Vec<String> {
     let salt = std::process::id()
         .wrapping_mul(2_654_435_761)
         .wrapping_add(NET.fetch_add(1, Ordering::Relaxed) * 7919);
-    let (a, b) = (16 + (salt >> 8) % 200, (salt >> 16) % 250);
+    let a = 16 + (salt >> 8) % 200;
+    let b = (salt >> 16) % 250;
     (1..=n)
         .map(|i| format!("127.{a}.{b}.{i}:21{:03}", salt % 1000))
         .collect()
