@@ -27,7 +27,7 @@ pub(crate) enum Outcome {
     /// Ask for admission, first at this address.
     Join { leader: String },
     /// A majority is present; give the other founders time to appear.
-    Patience,
+    AwaitFounders,
     /// Too few partners answer, or this node may only join.
     Wait,
     /// A partner's answer forbids forming a group; the reason.
@@ -35,8 +35,8 @@ pub(crate) enum Outcome {
 }
 
 impl EmptyNode {
-    /// Returns the decision. `patient` is true while a present majority still waits for the other founders.
-    pub(crate) fn decide(&self, answers: &BTreeMap<String, FormationState>, patient: bool) -> Outcome {
+    /// Returns the decision. `may_wait` is true while a present majority still waits for the other founders.
+    pub(crate) fn decide(&self, answers: &BTreeMap<String, FormationState>, may_wait: bool) -> Outcome {
         if let Some(outcome) = self.follow_members(answers) {
             return outcome;
         }
@@ -53,8 +53,8 @@ impl EmptyNode {
         if present == self.founders.len() {
             return Outcome::Form(self.formation(answers), self.foundation(answers));
         }
-        match (present * 2 > self.founders.len(), patient) {
-            (true, true) => Outcome::Patience,
+        match (present * 2 > self.founders.len(), may_wait) {
+            (true, true) => Outcome::AwaitFounders,
             (true, false) => Outcome::Form(self.formation(answers), self.foundation(answers)),
             (false, _) => Outcome::Wait,
         }
@@ -91,7 +91,7 @@ impl EmptyNode {
             if !is_current(group) || group.foundation != best.foundation && rank(group) < rank(best) {
                 continue;
             }
-            if self.may_form && *founders == self.founders && self.seen_as(seen) == Some(self.claim) {
+            if self.may_form && *founders == self.founders && self.recorded_claim(seen) == Some(self.claim) {
                 return Some(Outcome::Form(self.formation(answers), group.foundation));
             }
             if hint.is_none_or(|(_, known)| known.is_none()) {
@@ -104,8 +104,9 @@ impl EmptyNode {
     }
 
     /// Returns the claim that a partner remembers for this node's address.
-    fn seen_as(&self, seen: &[(String, u64)]) -> Option<u64> {
-        seen.iter()
+    fn recorded_claim(&self, claims: &[(String, u64)]) -> Option<u64> {
+        claims
+            .iter()
             .find(|(addr, _)| *addr == self.addr)
             .map(|(_, claim)| *claim)
     }
@@ -122,7 +123,7 @@ impl EmptyNode {
                 ))
             }
             FormationState::Formed { seen, .. }
-                if self.seen_as(seen).is_some_and(|claim| claim != self.claim) =>
+                if self.recorded_claim(seen).is_some_and(|claim| claim != self.claim) =>
             {
                 Some(format!(
                     "{addr} formed a group with an earlier Raft store of this node; waiting to join it"
@@ -210,12 +211,12 @@ mod tests {
         }
     }
 
-    fn decide(answers: &[(&str, FormationState)], patient: bool) -> Outcome {
+    fn decide(answers: &[(&str, FormationState)], may_wait: bool) -> Outcome {
         let answers = answers
             .iter()
             .map(|(addr, state)| ((*addr).to_owned(), state.clone()))
             .collect();
-        seeker().decide(&answers, patient)
+        seeker().decide(&answers, may_wait)
     }
 
     fn forms(outcome: &Outcome) -> bool {
@@ -232,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_majority_waits_for_the_remaining_voters_and_then_bootstraps() {
-        assert_eq!(decide(&[("b:1", empty(8))], true), Outcome::Patience);
+        assert_eq!(decide(&[("b:1", empty(8))], true), Outcome::AwaitFounders);
         assert!(forms(&decide(&[("b:1", empty(8))], false)));
     }
 

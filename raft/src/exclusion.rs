@@ -73,7 +73,7 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
     let why = match exclusion {
         Exclusion::Removed(_) if me.id == 0 => return,
         Exclusion::Removed(why) => {
-            // Without the note the next start is told of the removal again.
+            // Without the note the next start learns of the removal again.
             if let Err(e) = leave_note(dir, NOTE, why) {
                 tracing::warn!(
                     "could not record the removal of this node in {}: {e}",

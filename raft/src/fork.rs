@@ -1,6 +1,6 @@
 //! Detects that this node's log and the leader's have different committed entries.
 //!
-//! Raft rules that out only while no voter forgets. A restored store that nobody reachable can recognize (`sequence`) may vote
+//! Raft rules that out only while no voter forgets. A restored store that no reachable node can recognize (`sequence`) may vote
 //! and acknowledge a second time, and so complete two majorities that decide differently. openraft takes committed entries, and
 //! entries with the same id, for equal without looking at them, so the two logs would merge with different state machines.
 //!

@@ -4,7 +4,7 @@
 //!
 //! An id is a hash of (cluster, address, incarnation). Founders have incarnation 0, so every node can compute the ids
 //! of all founders, including absent ones, from its configuration file. (Member names would not do: the file does not
-//! contain those of the partners.) A node that joins later has a random incarnation, its *claim*, drawn when its store
+//! contain those of the partners.) A node that joins later has a random incarnation, its *claim*, generated when its store
 //! was created. Of two ids with the same address the one admitted later, with the greater generation, is valid.
 //!
 //! # The identity of a group
@@ -78,7 +78,7 @@ use crate::wire::message::{FormationState, JoinAnswer, Lane, Request, Response};
 use crate::wire::stored::{FormationBytes, NodeBytes};
 
 /// How long a majority of the founders waits for the rest before it forms the group.
-const PATIENCE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Shortest and longest pause between two rounds of requests; the pause doubles.
 const ROUND: Backoff = Backoff {
     min: Duration::from_millis(100),
@@ -176,14 +176,14 @@ async fn may_start(node: &Arc<Node>) -> bool {
     let mut found_at: Option<Instant> = None;
     while node.place.fatal.get().is_none() {
         let answers = ask_partners(node).await;
-        match group_conflict::judge_start(&node.settings.self_addr, &node.group_state(), &answers) {
+        match group_conflict::detect_at_start(&node.settings.self_addr, &node.group_state(), &answers) {
             Some(Finding::Excluded(exclusion)) => node.place.exclude(&node.settings, &exclusion),
             Some(Finding::Conflict(conflict)) => {
                 found_at = Some(Instant::now());
                 node.place.set_conflict(Some(conflict));
             }
             // The other group may only be electing a leader.
-            None if found_at.is_some_and(|at| at.elapsed() < PATIENCE) => {}
+            None if found_at.is_some_and(|at| at.elapsed() < GRACE_PERIOD) => {}
             None => {
                 node.place.set_conflict(None);
                 return node.place.fatal.get().is_none();
@@ -219,7 +219,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
     let begun = Instant::now();
     loop {
         let answers = ask_partners(node).await;
-        if node.search.is_anew() && group_conflict::groups(&answers).next().is_none() {
+        if node.search.is_bootstrap_requested() && group_conflict::groups(&answers).next().is_none() {
             // This node is the only founder; the others join it.
             let formation = FormationBytes {
                 founders: vec![node.settings.self_addr.clone()],
@@ -229,10 +229,10 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
         }
         let conflict = group_conflict::groups(&answers).find_map(|(_, group)| group.conflict.clone());
         node.place.set_conflict(conflict);
-        let patient = majority_since.is_none_or(|since| since.elapsed() < PATIENCE);
-        let outcome = seeker.decide(&answers, patient);
+        let may_wait = majority_since.is_none_or(|since| since.elapsed() < GRACE_PERIOD);
+        let outcome = seeker.decide(&answers, may_wait);
         majority_since = match &outcome {
-            Outcome::Patience => majority_since.or_else(|| Some(Instant::now())),
+            Outcome::AwaitFounders => majority_since.or_else(|| Some(Instant::now())),
             _ => None,
         };
         if begun.elapsed() > SHOW_AFTER && matches!(outcome, Outcome::Wait | Outcome::Object(_)) {
@@ -256,7 +256,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
                     return start_raft(node, machine, identity(node, &record)).await;
                 }
             }
-            Outcome::Patience | Outcome::Wait => {}
+            Outcome::AwaitFounders | Outcome::Wait => {}
             Outcome::Object(why) => {
                 if let Some(suppressed) = node.throttle.admit(&why) {
                     tracing::warn!(suppressed, "cannot form a Raft group: {why}");

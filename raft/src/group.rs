@@ -199,7 +199,7 @@ impl Group {
     }
 
     /// Reloads the certificates and sets the passwords for new connections. Open connections stay, unless a password
-    /// or an authority was removed, the first password was added, or the list of revoked certificates changed: then all
+    /// or a CA was removed, the first password was added, or the list of revoked certificates changed: then all
     /// are re-established. Returns the serial number of this member's certificate if it changed.
     ///
     /// Without a password, certificates for the hosts of `partners` are admitted, and removing one also closes the connections.

@@ -63,7 +63,7 @@ fn other_group(ours: &str, theirs: &str) -> Finding {
 }
 
 /// Decides for the running member at `addr`. `voters` are the addresses of its group's voters.
-pub(crate) fn judge(
+pub(crate) fn detect(
     addr: &str,
     mine: &GroupState,
     voters: &BTreeSet<String>,
@@ -101,7 +101,7 @@ pub(crate) fn judge(
 
 /// Decides for a member that has not started Raft yet. A node with data does not revive its group while another one
 /// is in service: both would accept writes.
-pub(crate) fn judge_start(addr: &str, mine: &GroupState, answers: &Answers) -> Option<Finding> {
+pub(crate) fn detect_at_start(addr: &str, mine: &GroupState, answers: &Answers) -> Option<Finding> {
     if let Some(finding) = given_up(mine, answers) {
         return Some(finding);
     }
@@ -154,7 +154,7 @@ mod tests {
 
     fn running(mine: &GroupState, states: Vec<FormationState>) -> &'static str {
         let voters = ["a", "b", "c"].map(str::to_owned).into();
-        word(judge("a", mine, &voters, &answers(states)))
+        word(detect("a", mine, &voters, &answers(states)))
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_node_with_data_does_not_start_beside_another_group_in_service() {
-        let starting = |mine: &str, states| word(judge_start("a", &group(5, mine), &answers(states)));
+        let starting = |mine: &str, states| word(detect_at_start("a", &group(5, mine), &answers(states)));
         let other = |words| member(group(6, words));
         assert_eq!(starting("", vec![other("active")]), "conflict");
         assert_eq!(starting("", vec![other("")]), "nothing");

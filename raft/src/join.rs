@@ -27,7 +27,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of entries by which a learner may be behind to become a voter.
 const MAX_LAG: u64 = 64;
 /// Maximum time since the last answer of a learner that becomes a voter.
-const MAX_SILENCE: Duration = Duration::from_secs(1);
+const MAX_ACK_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of voters; more would only slow down every decision.
 const MAX_VOTERS: usize = 5;
 
@@ -155,13 +155,13 @@ fn is_caught_up(raft: &Raft, id: u64) -> bool {
         .as_ref()
         .and_then(|r| r.get(&id).cloned())
         .flatten();
-    let heard = metrics
+    let last_ack = metrics
         .heartbeat
         .as_ref()
         .and_then(|h| h.get(&id).copied())
         .flatten();
     matched.is_some_and(|at| at.index + MAX_LAG >= metrics.last_log_index.unwrap_or(0))
-        && heard.is_some_and(|at| at.elapsed() < MAX_SILENCE)
+        && last_ack.is_some_and(|at| at.elapsed() < MAX_ACK_AGE)
 }
 
 /// Returns the next membership change, if one is needed.
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(
             without(&[1, 2, 3], &[4], &[2], 3),
             [1, 2],
-            "a learner that is away does not help"
+            "a learner that is down does not help"
         );
         assert_eq!(
             without(&[1, 2, 3, 4, 5], &[], &[2, 3, 4], 5),
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(
             without(&[1, 2, 3, 4, 5], &[], &[3, 4], 5),
             [1, 3, 4],
-            "or who is away"
+            "or who is down"
         );
         assert_eq!(without(&[1, 2, 3], &[], &[2], 3), [1, 2]);
     }

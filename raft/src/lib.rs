@@ -16,7 +16,7 @@
 //!   state before it decides again.
 //! - `Status::lead` is `Some` only while this node leads with a quorum: it has applied its own first entry of this
 //!   vote, and the last acknowledgement of a quorum is younger than `election_max`. openraft reports "leader" long
-//!   after that, so its state is not used for this. `confirm` asks the quorum anew and thereby detects a stale status.
+//!   after that, so its state is not used for this. `confirm` asks the quorum again and thereby detects a stale status.
 //! - An id belongs to one store forever (`form`). A wiped node returns under a new id, and connections to its old id
 //!   are refused. So does a node whose store was restored from an older copy (`sequence`).
 //! - A group has a unique identity, its *foundation*. Members of different groups never exchange Raft messages, even

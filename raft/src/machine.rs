@@ -28,7 +28,7 @@ pub struct Halt {
 /// Receives the messages that peers send outside the log.
 pub trait Inbox: Send + Sync + 'static {
     /// Checks whether a peer may take part in the group; called for every request except the one for this node's
-    /// formation state. The error says why not and what to do.
+    /// formation state. The error explains why not and what to do.
     fn admits(&self, _peer: &Peer) -> Result<(), String> {
         Ok(())
     }

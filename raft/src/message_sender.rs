@@ -23,7 +23,7 @@ pub struct MessageSender {
 impl MessageSender {
     /// Reads the certificates, if some are configured.
     pub fn new(settings: &Settings) -> Result<MessageSender, StartError> {
-        // No members are known here, and the messages are not secret: any certificate of the authority is accepted.
+        // No members are known here, and the messages are not secret: any certificate of the CA is accepted.
         let accept_all = Arc::new(|_: &str, _: &[String], _: &str| Ok(()));
         let credentials = Credentials::new(settings, settings.self_addr.clone(), accept_all)?;
         let dialer = Dialer {

@@ -44,8 +44,8 @@ pub(crate) async fn monitor(node: Arc<Node>) {
         }
         let answered = send_numbers(&node, &others).await;
         was_checked = !answered.is_empty();
-        let silent = others.into_values().filter(|addr| !answered.contains(addr));
-        survey(&node, raft, silent.collect()).await;
+        let unreachable = others.into_values().filter(|addr| !answered.contains(addr));
+        survey(&node, raft, unreachable.collect()).await;
     }
 }
 
@@ -101,7 +101,7 @@ async fn survey(node: &Arc<Node>, raft: &Raft, addrs: BTreeSet<String>) {
     let voters = voters.map(|member| member.addr.clone()).collect();
     let settings = &node.settings;
     let place = &node.place;
-    let conflict = match group_conflict::judge(&settings.self_addr, &node.group_state(), &voters, &answers) {
+    let conflict = match group_conflict::detect(&settings.self_addr, &node.group_state(), &voters, &answers) {
         Some(Finding::Excluded(exclusion)) => return place.exclude(settings, &exclusion),
         Some(Finding::Conflict(conflict)) => Some(conflict),
         None => None,

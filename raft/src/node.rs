@@ -119,7 +119,7 @@ pub(crate) struct Node {
     pub(crate) founders: Vec<String>,
     /// The incarnation with which this store would join a group.
     pub(crate) claim: u64,
-    /// This node's proposal for the identity of a new group. It is drawn at every start, so that no copy of a store
+    /// This node's proposal for the identity of a new group. It is generated at every start, so that no copy of a store
     /// proposes the same.
     pub(crate) origin: u64,
     pub(crate) raft: OnceLock<Raft>,
@@ -129,7 +129,7 @@ pub(crate) struct Node {
     /// The store shows that this node belongs to a group, even if openraft has not started yet.
     pub(crate) in_group: AtomicBool,
     /// Time of the last accepted message from a leader.
-    heard: Mutex<Option<Instant>>,
+    last_leader_contact: Mutex<Option<Instant>>,
     /// Notified when openraft's state, vote or membership may have changed. Its own channels also report every heartbeat.
     pub(crate) raft_changed: Notify,
     /// The search for a group: what the operator sees of it, and the operator's decision.
@@ -174,7 +174,7 @@ impl Node {
             loaded: OnceLock::new(),
             formation: OnceLock::new(),
             in_group: AtomicBool::new(false),
-            heard: Mutex::default(),
+            last_leader_contact: Mutex::default(),
             raft_changed: Notify::new(),
             search: Search::default(),
             hosts: parts.hosts,
@@ -213,13 +213,13 @@ impl Node {
     }
 
     /// Records an accepted message of a leader. `at` is a time before openraft processed the message.
-    pub(crate) fn heard(&self, at: Instant) {
-        *lock(&self.heard) = Some(at);
+    pub(crate) fn record_leader_contact(&self, at: Instant) {
+        *lock(&self.last_leader_contact) = Some(at);
     }
 
     /// Time of the last accepted message from a leader.
-    pub(crate) fn heard_at(&self) -> Option<Instant> {
-        *lock(&self.heard)
+    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
+        *lock(&self.last_leader_contact)
     }
 
     /// Returns the newest known committed membership.
@@ -251,7 +251,10 @@ impl Node {
         let has_applied = self.loaded.get().is_none_or(|last| status.applied >= *last);
         GroupState {
             foundation: self.place.identity().foundation,
-            active: status.lead.is_some() || self.heard_at().is_some_and(|at| at.elapsed() < timeout),
+            active: status.lead.is_some()
+                || self
+                    .last_leader_contact()
+                    .is_some_and(|at| at.elapsed() < timeout),
             vacant: self.settings.may_form && has_applied && self.inbox.is_vacant(),
             conflict: self.place.conflict(),
         }

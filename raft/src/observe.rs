@@ -252,7 +252,7 @@ fn peers_level(metrics: &RaftMetrics<TypeConfig>, max_ms: u64) -> Vec<(u64, bool
             .and_then(|r| r.get(id).cloned())
             .flatten()
     };
-    let heard = |id: &u64| {
+    let last_ack = |id: &u64| {
         metrics
             .heartbeat
             .as_ref()
@@ -261,7 +261,7 @@ fn peers_level(metrics: &RaftMetrics<TypeConfig>, max_ms: u64) -> Vec<(u64, bool
     };
     let caught_up = |id: u64| {
         let near = matched(&id).is_some_and(|at| at.index + MAX_LAG >= last);
-        let alive = heard(&id).is_some_and(|at| at.elapsed() < Duration::from_millis(max_ms));
+        let alive = last_ack(&id).is_some_and(|at| at.elapsed() < Duration::from_millis(max_ms));
         (id, near && alive)
     };
     metrics

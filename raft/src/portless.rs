@@ -8,7 +8,7 @@
 //! Why this is safe: the member has no vote and stores nothing that counts as an acknowledgement. A voter only applies
 //! committed entries, so every state it sends was agreed. The member accepts only later states of its group, or those of a
 //! group that was recovered from it or replaces a vacant one, so it never goes back. Its state may be old, like that of a learner that is behind;
-//! decisions that must not rest on an old state (a lease, an order) are requested from the leader anyway.
+//! decisions that must not rest on an old state (a lease, an operator's request) are made by the leader anyway.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,8 @@ use crate::wire::message::{Lane, Request, Response, WatchBytes};
 use matriarch_watch::{Awaited, Latest};
 
 /// How long a voter holds a request while nothing changes.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Deadline of a request, including [`PATIENCE`] and the round trip.
+const LONG_POLL: Duration = Duration::from_millis(500);
+/// Deadline of a request, including [`LONG_POLL`] and the round trip.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Pause between two attempts if a voter does not answer.
 const RETRY: Duration = Duration::from_millis(200);
@@ -158,16 +158,20 @@ fn publish(node: &Node, known: &WatchBytes) {
 }
 
 /// Answers a `Watch` request on a voter: when a later entry is applied or the leader changes, otherwise after
-/// [`PATIENCE`].
+/// [`LONG_POLL`].
 pub(crate) async fn answer(node: &Arc<Node>, applied: u64, leader: u64) -> Response {
     let Some(raft) = node.raft.get() else {
         return Response::Refused("this node has not joined a Raft group yet".to_owned());
     };
     let leads = |status: &Status| status.leader.as_ref().map_or(0, |peer| peer.id);
-    let mut seen = node.status.subscribe();
+    let mut updates = node.status.subscribe();
     // A timeout is the normal case: nothing changed.
-    let _ = timeout(PATIENCE, seen.when(|s| s.applied > applied || leads(s) != leader)).await;
-    let status = seen.latest();
+    let _ = timeout(
+        LONG_POLL,
+        updates.when(|s| s.applied > applied || leads(s) != leader),
+    )
+    .await;
+    let status = updates.latest();
     let found = raft
         .with_state_machine(|machine| {
             let found = machine.state();

@@ -19,7 +19,7 @@ use crate::wire::message::FormationState;
 pub(crate) struct Search {
     waiting: Mutex<Option<String>>,
     /// This node has to found a group.
-    anew: AtomicBool,
+    bootstrap_requested: AtomicBool,
 }
 
 impl Search {
@@ -36,8 +36,8 @@ impl Search {
         std::mem::replace(&mut *waiting, why.clone()) != why
     }
 
-    pub(crate) fn is_anew(&self) -> bool {
-        self.anew.load(Ordering::SeqCst)
+    pub(crate) fn is_bootstrap_requested(&self) -> bool {
+        self.bootstrap_requested.load(Ordering::SeqCst)
     }
 }
 
@@ -54,21 +54,21 @@ pub(crate) fn publish(node: &Node, why: Option<String>) {
 }
 
 fn reason(node: &Node, answers: &BTreeMap<String, FormationState>) -> String {
-    let silent = silent(node, answers, &[]);
+    let unreachable = unreachable(node, answers, &[]);
     let remembers =
         !node.settings.may_form || answers.values().any(|it| matches!(it, FormationState::Joiner));
-    match (remembers, silent.is_empty()) {
+    match (remembers, unreachable.is_empty()) {
         (true, true) => "no node has a Raft directory for this cluster".to_owned(),
         (true, false) => format!(
             "waiting for a node that still has its Raft directory; {} cannot be reached",
-            silent.join(" and ")
+            unreachable.join(" and ")
         ),
         (false, true) => "the nodes are about to form a Raft group".to_owned(),
-        (false, false) => format!("{} cannot be reached", silent.join(" and ")),
+        (false, false) => format!("{} cannot be reached", unreachable.join(" and ")),
     }
 }
 
-fn silent(node: &Node, answers: &BTreeMap<String, FormationState>, without: &[String]) -> Vec<String> {
+fn unreachable(node: &Node, answers: &BTreeMap<String, FormationState>, without: &[String]) -> Vec<String> {
     let host = |addr: &String| addr.rsplit_once(':').map(|(host, _)| host.to_owned());
     let declared_lost = |addr: &String| {
         without
@@ -79,8 +79,8 @@ fn silent(node: &Node, answers: &BTreeMap<String, FormationState>, without: &[St
         .founders
         .iter()
         .filter(|addr| **addr != node.settings.self_addr);
-    let silent = others.filter(|addr| !answers.contains_key(*addr) && !declared_lost(addr));
-    silent.cloned().collect()
+    let unreachable = others.filter(|addr| !answers.contains_key(*addr) && !declared_lost(addr));
+    unreachable.cloned().collect()
 }
 
 /// Makes this node found a group, if no partner can have a store of an older one. Returns
@@ -98,14 +98,17 @@ pub(crate) fn found(
     if answers.values().any(has_group) || is_majority && !remembers {
         return Ok(false);
     }
-    let silent = silent(node, answers, without);
-    if !silent.is_empty() {
-        let words: String = silent.iter().map(|addr| format!(" --without {addr}")).collect();
+    let unreachable = unreachable(node, answers, without);
+    if !unreachable.is_empty() {
+        let options: String = unreachable
+            .iter()
+            .map(|addr| format!(" --without {addr}"))
+            .collect();
         return Err(format!(
-            "{} cannot be reached and may still have its Raft directory. Hint: start it, or specify{words} if it is permanently lost",
-            silent.join(" and ")
+            "{} cannot be reached and may still have its Raft directory. Hint: start it, or specify{options} if it is permanently lost",
+            unreachable.join(" and ")
         ));
     }
-    node.search.anew.store(true, Ordering::SeqCst);
+    node.search.bootstrap_requested.store(true, Ordering::SeqCst);
     Ok(true)
 }

@@ -9,7 +9,7 @@
 //! - A leader remembers what each follower has acknowledged to it. A follower that lacks such an entry is recorded
 //!   with the highest possible number. This covers copies that are less than a second old.
 //!
-//! A node always judges itself: it is reverted if a peer remembers a higher number than the node has *now*. An intact
+//! A node always checks itself: it is reverted if a peer remembers a higher number than the node has *now*. An intact
 //! store never has a lower number than it has sent, so delayed or reordered messages cause no false alarm.
 //!
 //! The numbers have a file of their own, one sector that is overwritten in place like PostgreSQL's control file. That
@@ -46,7 +46,7 @@ pub(crate) struct Sequence {
     /// By follower: the highest index that it acknowledged to this node, and the vote of that leadership.
     acknowledged: Mutex<BTreeMap<u64, (Vote, u64)>>,
     reverted: AtomicBool,
-    /// Notified when a follower is found to have lost entries; it has to be told at once.
+    /// Notified when a follower is found to have lost entries; it has to be informed at once.
     pub(crate) found_loss: Notify,
 }
 

@@ -66,8 +66,8 @@ impl Session {
             node.compare_numbers(self.peer.id, &self.peer.addr, numbers);
             return Response::Sequence;
         }
-        // Answered for removed members too: they learn that there is a group, ask to join it, and are told why they may
-        // not.
+        // Answered for removed members too: they learn that there is a group, ask to join it, and receive the reason
+        // for the refusal.
         if let Request::Standing { .. } = request {
             return formation_state(node);
         }
@@ -123,7 +123,7 @@ impl Session {
                 };
                 let answer = answer.map_err(|e| e.to_string())?;
                 if !matches!(answer, Err(AppendError::HigherVote(_))) {
-                    node.heard(at);
+                    node.record_leader_contact(at);
                 }
                 Ok(Response::Append(append_answer(answer)))
             }
@@ -135,7 +135,7 @@ impl Session {
                     .map_err(|e| e.to_string())?;
                 Ok(vote_answer(answer))
             }
-            // openraft grants a pre-vote only if the candidate's log is not older than ours and we have not heard from
+            // openraft grants a pre-vote only if the candidate's log is not older than ours and we have had no message from
             // a leader within the election timeout.
             Request::PreVote(ballot) => {
                 self.check_sender(&ballot.vote)?;

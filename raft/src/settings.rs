@@ -26,7 +26,7 @@ pub struct Settings {
     /// Minimum of the random election timeout, in milliseconds.
     pub election_min_ms: u64,
     /// Maximum of the random election timeout, in milliseconds. A follower starts that timeout when its leader has been
-    /// silent for this long.
+    /// unreachable for this long.
     pub election_max_ms: u64,
     /// Whether a node with an empty store may form a new group. If false, it only joins an existing one.
     pub may_form: bool,
@@ -53,7 +53,7 @@ pub struct TlsFiles {
     pub certfile: PathBuf,
     /// Its private key.
     pub keyfile: PathBuf,
-    /// Certificates of the authority that signs all peer certificates.
+    /// Certificates of the CA that signs all peer certificates.
     pub cafile: PathBuf,
     /// List of revoked certificates.
     pub crlfile: Option<PathBuf>,

@@ -144,7 +144,7 @@ pub(crate) fn assemble(
     }))
 }
 
-/// Returns the check for peers that authenticate with a certificate alone. The authority may have signed certificates
+/// Returns the check for peers that authenticate with a certificate alone. The CA may have signed certificates
 /// of other machines too, so the name must be an agreed member's, or the certificate must be for a host in the
 /// settings: a founder may start late.
 fn authorize(hosts: Arc<Hosts>, inbox: Arc<dyn Inbox>) -> Authorize {

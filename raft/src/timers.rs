@@ -29,32 +29,33 @@ pub(crate) async fn run(node: Arc<Node>) {
         election_timeout_max: settings.election_max_ms,
         ..Config::default()
     };
-    let draw = || Duration::from_millis(range.new_rand_election_timeout::<AsyncRuntimeOf<TypeConfig>>());
+    let random_timeout =
+        || Duration::from_millis(range.new_rand_election_timeout::<AsyncRuntimeOf<TypeConfig>>());
     let leadership = raft.server_metrics();
     let mut vote = None;
-    let mut timeout = draw();
+    let mut timeout = random_timeout();
     let mut round_ends = Instant::now();
     let mut has_campaigned = false;
     loop {
-        let seen = leadership.borrow_watched().clone();
-        if seen.state == ServerState::Leader {
+        let server = leadership.borrow_watched().clone();
+        if server.state == ServerState::Leader {
             if raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             sleep(heartbeat).await;
             continue;
         }
-        // An election has begun, here or elsewhere, and needs time for its votes and the first heartbeat.
-        if vote.replace(seen.vote) != Some(seen.vote) {
+        // An election has begun, on this node or another, and needs time for its votes and the first heartbeat.
+        if vote.replace(server.vote) != Some(server.vote) {
             round_ends = Instant::now() + 2 * node.pools.round_trips().longest();
         }
         let lease_ends = node
-            .heard_at()
+            .last_leader_contact()
             .map(|at| at + Duration::from_millis(settings.election_max_ms));
         let due = lease_ends.map_or(round_ends, |end| end.max(round_ends)) + timeout;
-        let is_alone = seen.membership_config.voter_ids().eq([seen.id]);
+        let is_alone = server.membership_config.voter_ids().eq([server.id]);
         // A single voter needs one election, however slow its disk is.
-        if is_alone && has_campaigned && seen.state == ServerState::Candidate {
+        if is_alone && has_campaigned && server.state == ServerState::Candidate {
             round_ends = Instant::now();
         } else if Instant::now() >= due || is_alone && !has_campaigned {
             // The pre-vote keeps a node that returns from a pause or partition from deposing a healthy leader.
@@ -62,7 +63,7 @@ pub(crate) async fn run(node: Arc<Node>) {
                 return;
             }
             vote = None;
-            timeout = draw();
+            timeout = random_timeout();
             has_campaigned = is_alone;
             continue;
         }

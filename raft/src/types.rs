@@ -74,7 +74,7 @@ pub(crate) struct Identity {
 /// The identity of a group. The default value stands for no group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct GroupIdentity {
-    /// Random, drawn when the group is formed; never 0.
+    /// Random, generated when the group is formed; never 0.
     pub(crate) origin: u64,
     /// Number of recoveries since then (`recover`).
     pub(crate) recoveries: u32,

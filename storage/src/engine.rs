@@ -12,7 +12,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use crate::entries::Entries;
-use crate::metadata::Facts;
+use crate::metadata::Metadata;
 use crate::progress::{self, Progress};
 use crate::store::Options;
 use crate::{Reserve, StorageError, files};
@@ -152,9 +152,9 @@ fn inspect(dir: &Path, copy: &Path, database: &Path, options: &Options) -> Resul
     let meta = db.open_tree("meta").map_err(|error| failed(&error))?;
     let log = db.open_tree("log").map_err(|error| failed(&error))?;
     Progress::check(dir, &meta, database)?;
-    let facts = Facts::new(meta, database);
-    facts.check()?;
-    Entries::new(log, database).check(facts.floor()?)
+    let metadata = Metadata::new(meta, database);
+    metadata.check()?;
+    Entries::new(log, database).check(metadata.floor()?)
 }
 
 /// The database under inspection on this thread, for the panic hook.

@@ -6,16 +6,16 @@ use crate::log::Meta;
 use crate::{StorageError, envelope};
 
 /// Size limit of one value in bytes: if all values are that large, their page still stays in sled's one synced file.
-const FACT_BYTES: usize = 8192;
+const MAX_VALUE_BYTES: usize = 8192;
 
 /// The metadata in its sled tree.
 #[derive(Clone)]
-pub(crate) struct Facts {
+pub(crate) struct Metadata {
     tree: sled::Tree,
     path: PathBuf,
 }
 
-impl Facts {
+impl Metadata {
     pub(crate) fn new(tree: sled::Tree, path: &Path) -> Self {
         Self {
             tree,
@@ -72,11 +72,11 @@ impl Facts {
 
     fn store(&self, key: Meta, value: &[u8]) -> Result<(), StorageError> {
         let name = key.name();
-        if value.len() > FACT_BYTES {
+        if value.len() > MAX_VALUE_BYTES {
             return Err(StorageError::TooLarge {
                 key: name,
                 size: value.len(),
-                limit: FACT_BYTES,
+                limit: MAX_VALUE_BYTES,
             });
         }
         let stored = self.tree.insert(name, envelope::seal(name.as_bytes(), value));

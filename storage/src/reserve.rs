@@ -84,19 +84,19 @@ impl Reserve {
         let spare = free_bytes(&file)?
             .saturating_add(size)
             .saturating_sub(bytes.saturating_add(MARGIN));
-        let wanted = (spare - spare % STEP).min(SIZE);
-        if wanted < size {
+        let target = (spare - spare % STEP).min(SIZE);
+        if target < size {
             if size == SIZE {
                 tracing::warn!(
                     "the disk is full; using the space reserved in {}",
                     self.0.display()
                 );
             }
-            file.set_len(wanted)?;
+            file.set_len(target)?;
             // A journaling file system reuses blocks only after their release is committed.
             file.sync_all()?;
-        } else if wanted > size {
-            posix_fallocate(&file, 0, wanted.cast_signed())?;
+        } else if target > size {
+            posix_fallocate(&file, 0, target.cast_signed())?;
         }
         Ok(())
     }

@@ -11,13 +11,13 @@ use nix::fcntl::{Flock, FlockArg};
 use crate::entries::Entries;
 use crate::flusher::{Disk, Flusher};
 use crate::log::{Done, Entry, Log, Meta};
-use crate::metadata::Facts;
+use crate::metadata::Metadata;
 use crate::progress::Progress;
 use crate::sled_wakeup::WakeupThread;
 use crate::{Reserve, Snapshot, Snapshots, StorageError, engine, files, identity};
 
 /// Time limit for a sync; after it the store is closed with an error.
-const SYNC_PATIENCE: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a store.
 #[derive(Debug, Clone)]
@@ -45,10 +45,10 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     flusher: Flusher,
     entries: Entries,
-    facts: Facts,
+    metadata: Metadata,
     snapshots: Snapshots,
     /// Held while inserting and requesting the sync, so that acknowledgements come in the order of the log.
-    order: Mutex<()>,
+    write_lock: Mutex<()>,
     /// Write-locked while entries are deleted, so that no reader sees a partly deleted entry.
     deletion: RwLock<()>,
     dir: PathBuf,
@@ -82,8 +82,8 @@ impl Store {
         };
         let entries = Entries::new(tree("log")?, &path);
         let meta = tree("meta")?;
-        let facts = Facts::new(meta.clone(), &path);
-        entries.remove_below(facts.floor()?)?;
+        let metadata = Metadata::new(meta.clone(), &path);
+        entries.remove_below(metadata.floor()?)?;
         let nudge = WakeupThread::start(meta.clone(), &path)?;
         let progress = Progress::open(dir, meta)?;
         let snapshots = Snapshots::open(&dir.join("snapshots"), Reserve::of(dir))?;
@@ -100,9 +100,9 @@ impl Store {
         let inner = Inner {
             flusher,
             entries,
-            facts,
+            metadata,
             snapshots,
-            order: Mutex::default(),
+            write_lock: Mutex::default(),
             deletion: RwLock::default(),
             dir: dir.to_owned(),
             _lock: lock,
@@ -136,22 +136,22 @@ impl Inner {
 
     /// Runs `write`, then requests a sync that covers it.
     fn write(&self, write: impl FnOnce() -> Result<(), StorageError>, done: Done) {
-        let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let refused = self.alive().and_then(|()| write()).err();
         self.flusher.request(done, refused);
     }
 
-    /// Runs `write` and waits until it is durable, at most [`SYNC_PATIENCE`].
+    /// Runs `write` and waits until it is durable, at most [`SYNC_TIMEOUT`].
     fn write_durably(&self, write: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
         let (answer, outcome) = sync_channel(1);
         self.write(write, Box::new(move |result| drop(answer.send(result))));
-        match outcome.recv_timeout(SYNC_PATIENCE) {
+        match outcome.recv_timeout(SYNC_TIMEOUT) {
             Ok(result) => result,
             Err(RecvTimeoutError::Disconnected) => Err(StorageError::Closed),
             Err(RecvTimeoutError::Timeout) => {
                 let what = format!(
                     "the disk did not finish a sync within {} s",
-                    SYNC_PATIENCE.as_secs()
+                    SYNC_TIMEOUT.as_secs()
                 );
                 let error = StorageError::Io {
                     path: self.dir.clone(),
@@ -201,22 +201,22 @@ impl Log for Store {
     fn purge_to(&self, index: u64, pointer: Vec<u8>) -> Result<(), StorageError> {
         let floor = index.saturating_add(1);
         self.0
-            .write_durably(|| self.0.facts.put_purged(floor, &pointer))?;
-        let _order = self.0.order.lock().unwrap_or_else(PoisonError::into_inner);
+            .write_durably(|| self.0.metadata.put_purged(floor, &pointer))?;
+        let _guard = self.0.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.deleting(|| self.0.entries.remove_below(floor))
     }
 
     fn put(&self, key: Meta, value: Vec<u8>) -> Result<(), StorageError> {
-        self.0.write_durably(|| self.0.facts.put(key, &value))
+        self.0.write_durably(|| self.0.metadata.put(key, &value))
     }
 
     fn put_lazy(&self, key: Meta, value: Vec<u8>) -> Result<(), StorageError> {
         self.0.alive()?;
-        self.0.facts.put(key, &value)
+        self.0.metadata.put(key, &value)
     }
 
     fn get(&self, key: Meta) -> Result<Option<Vec<u8>>, StorageError> {
-        self.0.reading(|| self.0.facts.get(key))
+        self.0.reading(|| self.0.metadata.get(key))
     }
 
     fn save_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<(), StorageError> {

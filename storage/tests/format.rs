@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/testdata/store-1.txt");
-const FACTS: [Meta; 4] = [Meta::Vote, Meta::Committed, Meta::Node, Meta::Formation];
+const KEYS: [Meta; 4] = [Meta::Vote, Meta::Committed, Meta::Node, Meta::Formation];
 /// The number of bytes in a line.
 const LINE: usize = 48;
 
@@ -26,8 +26,8 @@ fn entries() -> Vec<(u64, Vec<u8>)> {
 fn write(dir: &Path) {
     let store = Store::open(dir, "demo", Options::default()).unwrap();
     store.append(entries(), Box::new(Result::unwrap));
-    for fact in FACTS {
-        store.put(fact, format!("{fact:?}").into_bytes()).unwrap();
+    for key in KEYS {
+        store.put(key, format!("{key:?}").into_bytes()).unwrap();
     }
     store.save_snapshot(b"head", b"state").unwrap();
     store.purge_to(1, b"pointer".to_vec()).unwrap();
@@ -79,8 +79,8 @@ fn a_store_of_the_first_release_is_read() {
     }
     let store = Store::open(dir.path(), "demo", Options::default()).unwrap();
     assert_eq!(store.read(2, 4, usize::MAX).unwrap(), entries().split_off(1));
-    for fact in FACTS {
-        assert_eq!(store.get(fact).unwrap(), Some(format!("{fact:?}").into_bytes()));
+    for key in KEYS {
+        assert_eq!(store.get(key).unwrap(), Some(format!("{key:?}").into_bytes()));
     }
     assert_eq!(store.get(Meta::Purged).unwrap().unwrap(), b"pointer");
     let snapshot = store.load_snapshot().unwrap().unwrap();

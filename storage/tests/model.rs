@@ -55,7 +55,7 @@ fn call() -> impl Strategy<Value = Call> {
 #[derive(Default)]
 struct Model {
     entries: BTreeMap<u64, Vec<u8>>,
-    facts: BTreeMap<&'static str, Vec<u8>>,
+    metadata: BTreeMap<&'static str, Vec<u8>>,
     next: u64,
     /// The first index that has not been purged.
     floor: u64,
@@ -95,12 +95,12 @@ impl Model {
             }
             Call::Put { key, size } => {
                 let bytes = self.bytes(size);
-                self.facts.insert(name(key), bytes.clone());
+                self.metadata.insert(name(key), bytes.clone());
                 store.put(key, bytes).unwrap();
             }
             Call::PutLazy { size } => {
                 let bytes = self.bytes(size);
-                self.facts.insert(name(Meta::Committed), bytes.clone());
+                self.metadata.insert(name(Meta::Committed), bytes.clone());
                 store.put_lazy(Meta::Committed, bytes).unwrap();
             }
             Call::Reopen => {}
@@ -114,7 +114,7 @@ impl Model {
         self.floor = next;
         self.entries = self.entries.split_off(&next);
         let pointer = self.bytes(16);
-        self.facts.insert(name(Meta::Purged), pointer.clone());
+        self.metadata.insert(name(Meta::Purged), pointer.clone());
         store.purge_to(next - 1, pointer).unwrap();
     }
 
@@ -138,7 +138,7 @@ impl Model {
         ] {
             assert_eq!(
                 store.get(key).unwrap().as_ref(),
-                self.facts.get(name(key)),
+                self.metadata.get(name(key)),
                 "{key:?}"
             );
         }
@@ -218,8 +218,11 @@ fn acknowledgements_are_ordered_and_the_store_survives_a_bad_request() {
         store.append(vec![(index, vec![1; 50])], done);
     }
     store.sync().unwrap();
-    let heard: Vec<_> = answers.try_iter().collect();
-    assert_eq!(heard, (0..500).map(|index| (index, true)).collect::<Vec<_>>());
+    let acknowledged: Vec<_> = answers.try_iter().collect();
+    assert_eq!(
+        acknowledged,
+        (0..500).map(|index| (index, true)).collect::<Vec<_>>()
+    );
     let error = store.put(Meta::Node, vec![0; 9000]).unwrap_err();
     assert_eq!(
         error.to_string(),

@@ -17,7 +17,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use common::{Chance, Judge};
+use common::{Checker, Rng};
 use nix::sched::{CloneFlags, unshare};
 
 /// Power failures with `fdatasync`; none may lose data.
@@ -38,28 +38,28 @@ fn child() {
 #[test]
 fn acknowledged_writes_survive_a_power_cut() {
     let Some(mut disk) = Disk::prepare() else { return };
-    let mut chance = Chance(1);
-    let mut judge = Judge::default();
+    let mut rng = Rng(1);
+    let mut checker = Checker::default();
     for cut in 0..CUTS {
-        disk.cut_while_writing(true, 1 + chance.below(400) as usize, &mut judge);
-        judge
-            .verdict(&disk.store())
+        disk.cut_while_writing(true, 1 + rng.below(400) as usize, &mut checker);
+        checker
+            .verify(&disk.store())
             .unwrap_or_else(|what| panic!("cut {cut}: {what}"));
     }
     println!(
         "{CUTS} power cuts, {} acknowledgements checked, nothing lost",
-        judge.lines
+        checker.lines
     );
 }
 
 #[test]
 fn without_fdatasync_the_same_test_fails() {
     let Some(mut disk) = Disk::prepare() else { return };
-    let mut chance = Chance(2);
+    let mut rng = Rng(2);
     for cut in 0..CUTS_UNPROTECTED {
-        let mut judge = Judge::default();
-        disk.cut_while_writing(false, 50 + chance.below(400) as usize, &mut judge);
-        if let Err(what) = judge.verdict(&disk.store()) {
+        let mut checker = Checker::default();
+        disk.cut_while_writing(false, 50 + rng.below(400) as usize, &mut checker);
+        if let Err(what) = checker.verify(&disk.store()) {
             println!("lost at cut {cut}: {what}");
             return;
         }
@@ -119,11 +119,11 @@ impl Disk {
     }
 
     /// Lets a child write until it has reported `enough` acknowledgements, then cuts the power and restores it.
-    fn cut_while_writing(&mut self, fdatasync: bool, enough: usize, judge: &mut Judge) {
+    fn cut_while_writing(&mut self, fdatasync: bool, enough: usize, checker: &mut Checker) {
         let (mut child, mut lines) = common::spawn(&self.store(), fdatasync);
-        let heard_before = judge.lines;
-        while judge.lines - heard_before < enough {
-            judge.hear(&lines.next().expect("the child lives until the power goes"));
+        let lines_before = checker.lines;
+        while checker.lines - lines_before < enough {
+            checker.record(&lines.next().expect("the child lives until the power goes"));
         }
         let root = File::open(self.mounted()).unwrap();
         // SAFETY: the descriptor is open for the whole call and the argument is a valid pointer to the u32 it reads.
@@ -132,7 +132,7 @@ impl Disk {
         // Proof of the power failure: the child's writes fail. What it reports until then counts.
         let failure = lines
             .by_ref()
-            .inspect(|line| judge.hear(line))
+            .inspect(|line| checker.record(line))
             .find(|line| line.starts_with("failed"));
         let _ = child.kill();
         child.wait().unwrap();

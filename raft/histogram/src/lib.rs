@@ -73,11 +73,11 @@ impl<T> Histogram<T> {
     }
 
     fn at(&self, samples: u64, permille: u64) -> u64 {
-        let wanted = u128::from(samples) * u128::from(permille);
-        let mut seen = 0_u128;
+        let threshold = u128::from(samples) * u128::from(permille);
+        let mut cumulative = 0_u128;
         for (bucket, held) in self.buckets.iter().enumerate() {
-            seen += u128::from(*held);
-            if *held > 0 && seen * 1000 >= wanted {
+            cumulative += u128::from(*held);
+            if *held > 0 && cumulative * 1000 >= threshold {
                 return u64::MAX.checked_shr(u64::BITS - bucket as u32).unwrap_or(0);
             }
         }

@@ -1,4 +1,4 @@
-//! The judge: checks Raft's guarantees after every event.
+//! Checks Raft's guarantees after every event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +59,7 @@ impl Checker {
         self.trace.push(format!("{at:>6} {what}"));
     }
 
-    pub(crate) fn blame(&mut self, why: String) {
+    pub(crate) fn fail(&mut self, why: String) {
         self.note(&format!("BROKEN: {why}"));
         self.broken.get_or_insert(why);
     }
@@ -74,7 +74,7 @@ impl Checker {
         let same_before = previous.is_none() || known.0.is_none() || known.0 == previous;
         if known.1 != new.1 || !same_before {
             let why = format!("log matching: at {at:?} node{site} has {new:?}, another node {known:?}");
-            return self.blame(why);
+            return self.fail(why);
         }
         known.0 = known.0.or(previous);
     }
@@ -93,12 +93,12 @@ impl Checker {
             .map(|(_, c)| *c)
             .next();
         if let Some(command) = missing {
-            self.blame(format!(
+            self.fail(format!(
                 "leader completeness: {leadership:?} leads without command {command}, which was applied"
             ));
         }
         if self.held.insert(leadership, held).is_some() {
-            self.blame(format!("election safety: {leadership:?} began to lead twice"));
+            self.fail(format!("election safety: {leadership:?} began to lead twice"));
         }
     }
 
@@ -108,14 +108,14 @@ impl Checker {
         self.note(&format!("node{site} votes for {new:?}"));
         let before = self.votes.insert(site, new);
         if let Some(before) = before.filter(|before| *before > new) {
-            self.blame(format!("node{site} votes for {new:?} after {before:?}"));
+            self.fail(format!("node{site} votes for {new:?} after {before:?}"));
         }
     }
 
     pub(crate) fn starts(&mut self, site: usize, vote: Option<Leadership>) {
         self.note(&format!("node{site} starts"));
         if let Some(given) = self.votes.get(&site).filter(|given| vote < Some(**given)) {
-            self.blame(format!(
+            self.fail(format!(
                 "node{site} starts with vote {vote:?} and had given {given:?}"
             ));
         }
@@ -137,11 +137,11 @@ impl Checker {
             Some(agreed) => {
                 let why =
                     format!("node{site} applies {command} as number {position}, another node {agreed:?}");
-                self.blame(why);
+                self.fail(why);
             }
             None => {
                 if !self.applied.insert(command) {
-                    self.blame(format!("command {command} is applied twice"));
+                    self.fail(format!("command {command} is applied twice"));
                 }
                 let later = self.held.range((leadership.0, leadership.1 + 1)..);
                 let lacking: Vec<Leadership> = later
@@ -149,7 +149,7 @@ impl Checker {
                     .map(|(r, _)| *r)
                     .collect();
                 if let Some(later) = lacking.first() {
-                    self.blame(format!(
+                    self.fail(format!(
                         "leader completeness: {later:?} led without {command} of {leadership:?}"
                     ));
                 }
@@ -163,7 +163,7 @@ impl Checker {
         self.note(&format!("node{site} restores {} commands", state.len()));
         let agreed = self.agreed.iter().map(|(_, command)| command);
         if state.len() > self.agreed.len() || !state.iter().eq(agreed.take(state.len())) {
-            self.blame(format!("node{site} restores a state that nobody had"));
+            self.fail(format!("node{site} restores a state that no node had"));
         }
     }
 
@@ -171,7 +171,7 @@ impl Checker {
         self.note(&format!("{command} is acknowledged as number {position}"));
         self.acknowledged.insert(command, position);
         if self.agreed.get(position).map(|(_, c)| *c) != Some(command) {
-            self.blame(format!(
+            self.fail(format!(
                 "{command} was acknowledged as number {position} and is not there"
             ));
         }
@@ -187,7 +187,7 @@ impl Checker {
     pub(crate) fn confirmed(&mut self, site: usize, when_asked: usize, applied: usize) {
         self.note(&format!("node{site} is confirmed with {applied} commands"));
         if applied < when_asked {
-            self.blame(format!(
+            self.fail(format!(
                 "node{site} was confirmed as leader with {applied} commands; {when_asked} had been applied before it was asked"
             ));
         }
@@ -197,7 +197,7 @@ impl Checker {
     pub(crate) fn at_the_end(&mut self) {
         if let Some(command) = self.refused.intersection(&self.applied).next() {
             let why = format!("{command} was refused as certainly not committed, and was applied");
-            self.blame(why);
+            self.fail(why);
         }
     }
 }

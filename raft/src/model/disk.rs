@@ -16,7 +16,7 @@ use crate::wire::stored::{EntryBytes, LogIdBytes, PayloadBytes, VoteBytes};
 #[derive(Clone, Default)]
 pub(crate) struct Image {
     log: BTreeMap<u64, Vec<u8>>,
-    facts: HashMap<Meta, Vec<u8>>,
+    metadata: HashMap<Meta, Vec<u8>>,
     snapshot: Option<Snapshot>,
 }
 
@@ -35,10 +35,10 @@ impl Image {
             Write::Append(entries) => self.log.extend(entries.iter().cloned()),
             Write::Truncate(from) => drop(self.log.split_off(from)),
             Write::Purge(to, pointer) => {
-                self.facts.insert(Meta::Purged, pointer.clone());
+                self.metadata.insert(Meta::Purged, pointer.clone());
                 self.log = self.log.split_off(&(to + 1));
             }
-            Write::Put(key, value) => drop(self.facts.insert(*key, value.clone())),
+            Write::Put(key, value) => drop(self.metadata.insert(*key, value.clone())),
             Write::Snapshot(snapshot) => self.snapshot = Some(snapshot.clone()),
         }
     }
@@ -114,9 +114,9 @@ impl Disk {
     }
 
     /// Crashes the node. A random prefix of the unsynced writes survives.
-    pub(crate) fn crash(&self, dice: &mut SeededRng) {
+    pub(crate) fn crash(&self, rng: &mut SeededRng) {
         let mut state = self.state();
-        let kept = dice.within(0, state.pending.len() as u64);
+        let kept = rng.within(0, state.pending.len() as u64);
         let upto = state.written - (state.pending.len() as u64) + kept;
         state.sync(upto);
         state.pending.clear();
@@ -180,12 +180,12 @@ impl Handle {
         Ok(())
     }
 
-    /// Reports entries to the judge before they are written.
+    /// Reports entries to the checker before they are written.
     fn report(&self, state: &State, entries: &[Entry]) {
         let own = self.world.id_of(self.site);
-        let vote = state.current.facts.get(&Meta::Vote);
+        let vote = state.current.metadata.get(&Meta::Vote);
         let vote = vote.map(|bytes| open::<VoteBytes>(bytes).unwrap());
-        let mut judge = self.world.judge();
+        let mut checker = self.world.checker();
         let mut before = None;
         for (index, bytes) in entries {
             let entry: EntryBytes = open(bytes).unwrap();
@@ -196,10 +196,10 @@ impl Handle {
                 .as_ref()
                 .is_some_and(|v| (v.term, v.node) == (entry.id.term, entry.id.node) && v.node == own);
             if by_itself && entry.payload == PayloadBytes::Blank {
-                judge.begins_leading(&entry.id, state.current.commands());
+                checker.begins_leading(&entry.id, state.current.commands());
             }
             before = Some(entry.id.clone());
-            judge.appended(self.site, entry, previous);
+            checker.appended(self.site, entry, previous);
         }
     }
 }
@@ -221,7 +221,7 @@ impl Log for Handle {
             .stalled_until
             .map_or(Duration::ZERO, |end| end - Instant::now());
         drop(state);
-        let pause = Duration::from_millis(self.world.dice().within(0, 4));
+        let pause = Duration::from_millis(self.world.rng().within(0, 4));
         let disk = self.disk.clone();
         let life = self.life;
         tokio::spawn(async move {
@@ -264,7 +264,7 @@ impl Log for Handle {
         if key == Meta::Vote {
             drop(self.alive()?);
             let vote: VoteBytes = open(&value).unwrap();
-            self.world.judge().voted(self.site, &vote);
+            self.world.checker().voted(self.site, &vote);
             if vote.node != self.world.id_of(self.site) {
                 self.world.voted(self.site);
             }
@@ -281,7 +281,7 @@ impl Log for Handle {
     }
 
     fn get(&self, key: Meta) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.alive()?.current.facts.get(&key).cloned())
+        Ok(self.alive()?.current.metadata.get(&key).cloned())
     }
 
     fn save_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<(), StorageError> {

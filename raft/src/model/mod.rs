@@ -8,11 +8,11 @@
 //! ```
 //!
 //! Three or five nodes run in one thread on tokio's paused clock, which jumps to the next timer when no task is ready.
-//! openraft draws its timeouts from the seed (`runtime`) and polls its branches in order, as this crate does: a seed
+//! openraft derives its timeouts from the seed (`runtime`) and polls its branches in order, as this crate does: a seed
 //! reproduces a run exactly, without unstable features of tokio. A crash loses the writes that were not synced, except
 //! for a random prefix of them. One disk may be lost per run, while the group is complete.
 //!
-//! The *judge* (`checker`) checks at every event:
+//! `checker` verifies at every event:
 //!
 //! - A log position has one entry and one predecessor.
 //! - A leadership begins once, with all commands applied under earlier ones.

@@ -36,13 +36,13 @@ impl LinkConditions {
     }
 
     /// Returns the delay of each copy of a message, in milliseconds; empty if the message is lost.
-    fn delays(&self, dice: &mut SeededRng, from: usize, to: usize) -> Vec<u64> {
-        if self.cut[from][to] || dice.chance(self.lost) {
+    fn delays(&self, rng: &mut SeededRng, from: usize, to: usize) -> Vec<u64> {
+        if self.cut[from][to] || rng.chance(self.lost) {
             return Vec::new();
         }
-        let mut delays = vec![dice.within(0, self.slow)];
-        if dice.chance(self.doubled) {
-            delays.push(dice.within(0, 20 * self.slow));
+        let mut delays = vec![rng.within(0, self.slow)];
+        if rng.chance(self.doubled) {
+            delays.push(rng.within(0, 20 * self.slow));
         }
         delays
     }
@@ -76,7 +76,7 @@ impl Wire {
             Some(_) => self
                 .world
                 .conditions()
-                .delays(&mut self.world.dice(), self.site, to),
+                .delays(&mut self.world.rng(), self.site, to),
             None => Vec::new(),
         };
         let (reply, answer) = oneshot::channel();
@@ -113,10 +113,10 @@ fn arrive(world: &Arc<World>, from: usize, to: usize, hello: Hello, bytes: &[u8]
         return;
     }
     let Some(node) = world.living(to) else {
-        return go_back(world, to, from, reply, Err(not_sent("nobody listens there")));
+        return go_back(world, to, from, reply, Err(not_sent("no node listens there")));
     };
     if node.accept(&hello) != Acceptance::Yes {
-        return go_back(world, to, from, reply, Err(not_sent("turned away")));
+        return go_back(world, to, from, reply, Err(not_sent("refused")));
     }
     let peer = Peer {
         id: hello.id,
@@ -142,7 +142,7 @@ fn go_back(
 ) {
     let delay = world
         .conditions()
-        .delays(&mut world.dice(), from, to)
+        .delays(&mut world.rng(), from, to)
         .first()
         .copied();
     let (Some(delay), Some(reply)) = (delay, reply) else {

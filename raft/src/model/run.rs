@@ -42,13 +42,13 @@ pub(crate) fn run_with(seed: u64, mutation: Mutation, play: impl AsyncFnOnce(&Ar
         let begun = tokio::time::Instant::now();
         let world = World::new(seed, if seed % 4 == 3 { 5 } else { 3 }, mutation);
         play(&world).await;
-        let mut judge = world.judge();
+        let mut checker = world.checker();
         Outcome {
-            broken: judge.broken.take(),
-            trace: std::mem::take(&mut judge.trace),
-            acknowledged: judge.acknowledged.len(),
-            leaderships: judge.held.len(),
-            healed_in: judge.healed_in.unwrap_or_default(),
+            broken: checker.broken.take(),
+            trace: std::mem::take(&mut checker.trace),
+            acknowledged: checker.acknowledged.len(),
+            leaderships: checker.held.len(),
+            healed_in: checker.healed_in.unwrap_or_default(),
             lasted: begun.elapsed(),
         }
     }))
@@ -56,7 +56,7 @@ pub(crate) fn run_with(seed: u64, mutation: Mutation, play: impl AsyncFnOnce(&Ar
 
 async fn play(world: &Arc<World>) {
     for site in 0..world.count() {
-        let pause = world.dice().within(0, 200);
+        let pause = world.rng().within(0, 200);
         sleep(Duration::from_millis(pause)).await;
         world.start(site);
     }
@@ -67,15 +67,15 @@ async fn play(world: &Arc<World>) {
         tokio::spawn(world.clone().client(site));
         tokio::spawn(world.clone().reader(site));
     }
-    let replaced = world.dice().chance(300);
+    let replaced = world.rng().chance(300);
     for fault in 0..FAULTS {
         inject_fault(world).await;
-        let pause = world.dice().within(50, 1200);
+        let pause = world.rng().within(50, 1200);
         sleep(Duration::from_millis(pause)).await;
         if replaced && fault == FAULTS / 2 && !replace(world).await {
             return;
         }
-        if world.judge().broken.is_some() {
+        if world.checker().broken.is_some() {
             return;
         }
     }
@@ -84,12 +84,12 @@ async fn play(world: &Arc<World>) {
         world.end();
         // The slowest proposal is answered by then.
         sleep(Duration::from_secs(6)).await;
-        world.judge().at_the_end();
+        world.checker().at_the_end();
     }
 }
 
 fn repair(world: &Arc<World>) {
-    world.judge().note("everything is mended");
+    world.checker().note("everything is repaired");
     *world.conditions() = LinkConditions::fair(world.count());
     for site in 0..world.count() {
         if world.living(site).is_none() {
@@ -104,7 +104,7 @@ async fn replace(world: &Arc<World>) -> bool {
     if !world.whole(WHOLE_AGAIN).await {
         return false;
     }
-    let site = world.dice().below(world.count() as u64) as usize;
+    let site = world.rng().below(world.count() as u64) as usize;
     world.wipe(site);
     world.start(site);
     for _ in 0..1000 {
@@ -116,23 +116,23 @@ async fn replace(world: &Arc<World>) -> bool {
         }
     }
     world
-        .judge()
-        .blame("liveness: a node that lost its disk is no voter after 20 s".to_owned());
+        .checker()
+        .fail("liveness: a node that lost its disk is no voter after 20 s".to_owned());
     false
 }
 
 fn any(world: &World) -> usize {
-    world.dice().below(world.count() as u64) as usize
+    world.rng().below(world.count() as u64) as usize
 }
 
 fn set_cut(world: &World, from: usize, to: usize) {
-    world.judge().note(&format!("cut from node{from} to node{to}"));
+    world.checker().note(&format!("cut from node{from} to node{to}"));
     world.conditions().cut[from][to] = true;
 }
 
 async fn inject_fault(world: &Arc<World>) {
     let count = world.count();
-    let what = match (world.mutation, world.dice().below(19)) {
+    let what = match (world.mutation, world.rng().below(19)) {
         // The mutation only shows if a new leader is elected while the old one may still believe that it leads.
         (Mutation::NotConfirmed, any) => 10 + any % 2 * 4,
         (_, any) => any,
@@ -146,7 +146,7 @@ async fn inject_fault(world: &Arc<World>) {
         3 => (0..count).for_each(|site| world.crash(site)),
         4..=6 => {
             for site in 0..count {
-                if world.living(site).is_none() && world.dice().chance(800) {
+                if world.living(site).is_none() && world.rng().chance(800) {
                     world.start(site);
                 }
             }
@@ -154,7 +154,7 @@ async fn inject_fault(world: &Arc<World>) {
         7 => isolate(world, world.leader().unwrap_or_else(|| any(world))),
         8 => {
             let site = any(world);
-            let out = world.dice().chance(500);
+            let out = world.rng().chance(500);
             for other in (0..count).filter(|other| *other != site) {
                 if out {
                     set_cut(world, site, other);
@@ -164,23 +164,23 @@ async fn inject_fault(world: &Arc<World>) {
             }
         }
         9 => {
-            let sides: Vec<bool> = (0..count).map(|_| world.dice().chance(500)).collect();
+            let sides: Vec<bool> = (0..count).map(|_| world.rng().chance(500)).collect();
             let pairs = (0..count).flat_map(|a| (0..count).map(move |b| (a, b)));
             for (a, b) in pairs.filter(|(a, b)| sides[*a] != sides[*b]) {
                 set_cut(world, a, b);
             }
         }
         10 | 11 => {
-            world.judge().note("the cuts are mended");
+            world.checker().note("the cuts are repaired");
             world.conditions().cut = LinkConditions::fair(count).cut;
         }
         12 => {
             let (lost, doubled, slow) = {
-                let mut dice = world.dice();
-                (dice.below(300), dice.below(300), dice.within(1, 150))
+                let mut rng = world.rng();
+                (rng.below(300), rng.below(300), rng.within(1, 150))
             };
-            world.judge().note(&format!(
-                "weather: {lost} lost, {doubled} doubled, up to {slow} ms"
+            world.checker().note(&format!(
+                "network: {lost} lost, {doubled} doubled, up to {slow} ms"
             ));
             let mut conditions = world.conditions();
             conditions.lost = lost;
@@ -188,16 +188,16 @@ async fn inject_fault(world: &Arc<World>) {
             conditions.slow = slow;
         }
         13 => {
-            world.judge().note("the next voter dies");
+            world.checker().note("the next voter dies");
             world.trap.store(true, Ordering::SeqCst);
             match world.leader() {
-                Some(site) if world.dice().chance(700) => world.crash(site),
+                Some(site) if world.rng().chance(700) => world.crash(site),
                 _ => {}
             }
         }
         15 | 16 => {
-            let duration = Duration::from_millis(world.dice().within(20, 1500));
-            for site in (0..count).filter(|_| world.dice().chance(600)) {
+            let duration = Duration::from_millis(world.rng().within(20, 1500));
+            for site in (0..count).filter(|_| world.rng().chance(600)) {
                 world.stall(site, duration);
             }
         }
@@ -224,10 +224,10 @@ async fn hand_over_and_cut(world: &Arc<World>) {
     };
     let to = world.id_of(any(world));
     world
-        .judge()
+        .checker()
         .note(&format!("node{site} hands over and is cut off"));
     tokio::spawn(async move { Group { node }.hand_over(to).await });
-    let pause = world.dice().within(1, 8);
+    let pause = world.rng().within(1, 8);
     sleep(Duration::from_millis(pause)).await;
     isolate(world, site);
 }
@@ -236,7 +236,7 @@ async fn hand_over_or_restart(world: &Arc<World>) {
     let Some(site) = world.leader() else {
         return;
     };
-    if world.dice().chance(500) {
+    if world.rng().chance(500) {
         world.stop(site).await;
         return world.start(site);
     }
@@ -244,7 +244,7 @@ async fn hand_over_or_restart(world: &Arc<World>) {
     if let Some(node) = world.living(site) {
         let handed = Group { node }.hand_over(to).await;
         world
-            .judge()
+            .checker()
             .note(&format!("node{site} hands over: {}", handed.is_ok()));
     }
 }

@@ -51,11 +51,11 @@ fn no_committed_entry_is_lost_under_random_faults() {
     let acknowledged: usize = outcomes.iter().map(|outcome| outcome.acknowledged).sum();
     let leaderships: usize = outcomes.iter().map(|outcome| outcome.leaderships).sum();
     println!(
-        "{runs} runs, {simulated:?}: {acknowledged} acknowledged, {leaderships} reigns, whole again within {slowest:?}"
+        "{runs} runs, {simulated:?}: {acknowledged} acknowledged, {leaderships} leaderships, whole again within {slowest:?}"
     );
     assert!(
         leaderships as u64 > 2 * runs,
-        "the faults moved nothing: {leaderships} reigns"
+        "the faults moved nothing: {leaderships} leaderships"
     );
     assert!(
         acknowledged as u64 > 50 * runs,
@@ -105,7 +105,7 @@ fn a_leadership_is_confirmed_while_any_disks_are_stalled() {
     }
 }
 
-/// Returns the first seed with which the judge detects a removed protection.
+/// Returns the first seed with which the checker detects a removed protection.
 fn noticed(mutation: Mutation, within: u64) -> u64 {
     let found = (0..within).find(|seed| run(*seed, mutation).broken.is_some());
     println!("{mutation:?}: {found:?}");

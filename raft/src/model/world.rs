@@ -29,7 +29,7 @@ use crate::wire::stored::NodeBytes;
 use crate::{join, observe, timers};
 use matriarch_watch::Latest;
 
-/// A protection that is removed; the judge has to detect it.
+/// A protection that is removed; the checker has to detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
     Nothing,
@@ -55,8 +55,8 @@ struct Site {
 pub(crate) struct World {
     pub(crate) mutation: Mutation,
     sites: Mutex<Vec<Site>>,
-    dice: Mutex<SeededRng>,
-    judge: Mutex<Checker>,
+    rng: Mutex<SeededRng>,
+    checker: Mutex<Checker>,
     conditions: Mutex<LinkConditions>,
     /// The clients have to stop.
     over: AtomicBool,
@@ -90,7 +90,7 @@ impl Machine for List {
         let command = commands(command).next().unwrap();
         self.commands.push(command);
         if self.lives() {
-            self.world.judge().applied(self.site, position, lead, command);
+            self.world.checker().applied(self.site, position, lead, command);
             self.counts();
         }
         Ok((position as u64).to_le_bytes().to_vec())
@@ -103,7 +103,7 @@ impl Machine for List {
     fn restore(&mut self, bytes: &[u8]) -> Result<(), Halt> {
         self.commands = commands(bytes).collect();
         if self.lives() {
-            self.world.judge().restored(self.site, &self.commands);
+            self.world.checker().restored(self.site, &self.commands);
             self.counts();
         }
         Ok(())
@@ -130,8 +130,8 @@ impl World {
         Arc::new(World {
             mutation,
             sites: Mutex::new((0..sites).map(site).collect()),
-            dice: Mutex::new(SeededRng::new(seed)),
-            judge: Mutex::new(Checker::new()),
+            rng: Mutex::new(SeededRng::new(seed)),
+            checker: Mutex::new(Checker::new()),
             conditions: Mutex::new(LinkConditions::fair(sites)),
             over: AtomicBool::new(false),
             next: AtomicUsize::new(1),
@@ -143,12 +143,12 @@ impl World {
         self.sites.lock().unwrap()
     }
 
-    pub(crate) fn dice(&self) -> MutexGuard<'_, SeededRng> {
-        self.dice.lock().unwrap()
+    pub(crate) fn rng(&self) -> MutexGuard<'_, SeededRng> {
+        self.rng.lock().unwrap()
     }
 
-    pub(crate) fn judge(&self) -> MutexGuard<'_, Checker> {
-        self.judge.lock().unwrap()
+    pub(crate) fn checker(&self) -> MutexGuard<'_, Checker> {
+        self.checker.lock().unwrap()
     }
 
     pub(crate) fn conditions(&self) -> MutexGuard<'_, LinkConditions> {
@@ -223,10 +223,10 @@ impl World {
             count,
         });
         if store.get(Meta::Node).unwrap().is_none() {
-            // Drawn from the seed; `start::known` would use the operating system's random numbers.
+            // Generated from the seed; `start::known` would use the operating system's random numbers.
             let record = NodeBytes {
                 addr: settings.self_addr.clone(),
-                incarnation: self.dice().next().max(1),
+                incarnation: self.rng().next().max(1),
                 generation: 0,
                 foundation: GroupIdentity::default(),
                 admitted: false,
@@ -252,9 +252,9 @@ impl World {
         });
         node.in_group.store(known.in_group(), Ordering::SeqCst);
         self.sites()[site].node = Some(node.clone());
-        self.judge()
+        self.checker()
             .starts(site, vote.map(|v| (v.leader_id.term, v.leader_id.node_id)));
-        let seed = self.dice().next();
+        let seed = self.rng().next();
         node.spawn(observe::observe(node.clone()));
         node.spawn(Runtime::scope(!seed, timers::run(node.clone())));
         node.spawn(join::reconcile(node.clone()));
@@ -270,10 +270,10 @@ impl World {
             site.life += 1;
             (node, site.disk.clone())
         };
-        self.judge().note(&format!("node{site} crashes"));
-        disk.crash(&mut self.dice());
+        self.checker().note(&format!("node{site} crashes"));
+        disk.crash(&mut self.rng());
         node.abort_tasks();
-        let seed = self.dice().next();
+        let seed = self.rng().next();
         // Its disk refuses all operations and its messages are dropped; openraft only has to end.
         tokio::spawn(Runtime::scope(seed, async move {
             if let Some(raft) = node.raft.get() {
@@ -286,12 +286,12 @@ impl World {
     pub(crate) fn wipe(self: &Arc<World>, site: usize) {
         self.crash(site);
         self.sites()[site].disk.wipe();
-        self.judge().forgets(site);
+        self.checker().forgets(site);
     }
 
     /// Stalls the disk of a site.
     pub(crate) fn stall(&self, site: usize, duration: Duration) {
-        self.judge()
+        self.checker()
             .note(&format!("the disk of node{site} stalls for {duration:?}"));
         self.sites()[site].disk.stall(duration);
     }
@@ -302,7 +302,7 @@ impl World {
             return;
         }
         let world = self.clone();
-        let dies = self.dice().within(1, 4);
+        let dies = self.rng().within(1, 4);
         tokio::spawn(async move {
             sleep(Duration::from_millis(dies)).await;
             world.crash(site);
@@ -316,7 +316,7 @@ impl World {
     /// Stops a node regularly, as an upgrade does.
     pub(crate) async fn stop(self: &Arc<World>, site: usize) {
         let Some(node) = self.living(site) else { return };
-        self.judge().note(&format!("node{site} stops"));
+        self.checker().note(&format!("node{site} stops"));
         Group { node }.close().await;
         self.crash(site);
     }
@@ -324,7 +324,7 @@ impl World {
     /// Proposes commands at one site until the run ends.
     pub(crate) async fn client(self: Arc<World>, site: usize) {
         while !self.over.load(Ordering::SeqCst) {
-            let pause = self.dice().within(5, 120);
+            let pause = self.rng().within(5, 120);
             sleep(Duration::from_millis(pause)).await;
             self.propose(site).await;
         }
@@ -340,12 +340,12 @@ impl World {
         match answer {
             Ok(position) => {
                 let position = commands(&position).next().unwrap() as usize;
-                self.judge().acknowledges(command, position);
+                self.checker().acknowledges(command, position);
                 return true;
             }
-            Err(ProposeError::Refused(_)) => self.judge().refuses(command),
+            Err(ProposeError::Refused(_)) => self.checker().refuses(command),
             Err(ProposeError::Unknown(_) | ProposeError::Stopped(_)) => {
-                self.judge().note(&format!("{command} is in doubt"));
+                self.checker().note(&format!("{command} is in doubt"));
             }
         }
         false
@@ -354,7 +354,7 @@ impl World {
     /// Repeatedly requests a confirmation of one site's leadership.
     pub(crate) async fn reader(self: Arc<World>, site: usize) {
         while !self.over.load(Ordering::SeqCst) {
-            let pause = self.dice().within(5, 80);
+            let pause = self.rng().within(5, 80);
             sleep(Duration::from_millis(pause)).await;
             let (node, life, count) = {
                 let sites = self.sites();
@@ -362,7 +362,7 @@ impl World {
                 (site.node.clone(), site.life, site.applied.clone())
             };
             let Some(node) = node else { continue };
-            let when_asked = self.judge().agreed.len();
+            let when_asked = self.checker().agreed.len();
             let leads = match self.mutation {
                 Mutation::NotConfirmed => node.status.latest().lead.is_some(),
                 _ if pause.is_multiple_of(2) => Group { node }.confirm_by_heartbeat().await.is_ok(),
@@ -370,7 +370,7 @@ impl World {
             };
             if leads && self.node(site, life).is_some() {
                 let applied = count.load(Ordering::SeqCst);
-                self.judge().confirmed(site, when_asked, applied);
+                self.checker().confirmed(site, when_asked, applied);
             }
         }
     }
@@ -389,19 +389,19 @@ impl World {
             }
         };
         let whole = timeout(within, whole).await.is_ok();
-        let mut judge = self.judge();
+        let mut checker = self.checker();
         if whole {
-            judge.healed_in = judge.healed_in.max(Some(begun.elapsed()));
+            checker.healed_in = checker.healed_in.max(Some(begun.elapsed()));
         } else {
-            judge.blame(format!(
-                "liveness: not whole {within:?} after everything was mended"
+            checker.fail(format!(
+                "liveness: not whole {within:?} after everything was repaired"
             ));
         }
         whole
     }
 
     fn caught_up(&self) -> bool {
-        let agreed = self.judge().agreed.len();
+        let agreed = self.checker().agreed.len();
         let mut sites = self.sites();
         sites
             .iter_mut()

@@ -5,13 +5,13 @@
 //! ```
 //!
 //! TLS encrypts and protects everything that follows. With `certfile`, `keyfile` and `cafile` both sides present
-//! certificates of the same authority; otherwise each side uses a self-signed one, and TLS alone authenticates nobody.
+//! certificates of the same CA; otherwise each side uses a self-signed one, and TLS alone authenticates neither side.
 //! SPAKE2 (RFC 9382) proves the shared password: an attacker in the middle, or one that takes part without knowing it,
 //! learns nothing that helps to guess the password offline. Each proof is an HMAC-SHA256 with the key of that exchange
 //! over the role, this TLS connection (its exporter, RFC 9266), the complete hello and the complete welcome. A relay
 //! between two honest sides has two connections, and no proof is valid on both.
 //!
-//! Without a password a signature of the authority is not enough: [`Credentials::authorize`] checks the certificate
+//! Without a password a signature of the CA is not enough: [`Credentials::authorize`] checks the certificate
 //! further.
 //!
 //! Two passwords may be valid at a time, so that they can be changed while the group runs. All pairs of them are tried

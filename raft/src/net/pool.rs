@@ -468,9 +468,9 @@ impl Pools {
         }
     }
 
-    /// Removes the pools of ids that are not wanted.
-    pub(crate) fn keep_only(&self, wanted: impl Fn(&str, u64) -> bool) {
-        self.pools().retain(|(addr, id, _), _| wanted(addr, *id));
+    /// Removes the pools of ids for which `keep` is false.
+    pub(crate) fn keep_only(&self, keep: impl Fn(&str, u64) -> bool) {
+        self.pools().retain(|(addr, id, _), _| keep(addr, *id));
     }
 }
 

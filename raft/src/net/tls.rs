@@ -1,5 +1,5 @@
 //! TLS 1.3 between members. With configured certificates it is mutual, and a certificate's name must be the member's
-//! name. Otherwise a self-signed certificate encrypts the connection and authenticates nobody.
+//! name. Otherwise a self-signed certificate encrypts the connection and authenticates neither side.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::settings::{Settings, TlsFiles};
 pub(crate) struct Tls {
     pub(crate) acceptor: TlsAcceptor,
     pub(crate) connector: TlsConnector,
-    /// Whether both sides present certificates of a common authority.
+    /// Whether both sides present certificates of a common CA.
     pub(crate) is_mutual: bool,
     /// Serial number of this member's certificate, if one is configured.
     pub(crate) serial: Option<String>,
@@ -92,7 +92,7 @@ impl Tls {
             .unwrap_or_default();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let roots = Arc::new(roots);
-        // A revocation list only covers certificates of its own authority.
+        // A revocation list only covers certificates of its own CA.
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(revoked.clone())
             .allow_unknown_revocation_status()

@@ -11,7 +11,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Size limit of a value in bytes, whatever its length prefix says.
+/// Size limit of a value in bytes, regardless of its length prefix.
 pub(crate) const VALUE_LIMIT: usize = 80 << 20;
 const MAGIC: [u8; 2] = *b"MR";
 const HEAD: usize = 4;

@@ -204,7 +204,7 @@ pub(crate) enum AppendAnswer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupState {
     pub(crate) foundation: GroupIdentity,
-    /// The member leads with a quorum, or has heard from a leader within the election timeout.
+    /// The member leads with a quorum, or has had a message from a leader within the election timeout.
     pub(crate) active: bool,
     /// The group manages nothing that could be lost.
     pub(crate) vacant: bool,

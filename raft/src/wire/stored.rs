@@ -222,7 +222,7 @@ pub(crate) struct NodeBytes {
     pub(crate) generation: u64,
     /// The identity of its group.
     pub(crate) foundation: GroupIdentity,
-    /// False: the incarnation was drawn, but no leader has admitted the node yet.
+    /// False: the incarnation was generated, but no leader has admitted the node yet.
     pub(crate) admitted: bool,
 }
 

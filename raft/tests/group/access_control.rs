@@ -19,7 +19,7 @@ const ATTEMPTS: usize = 5;
 
 /// Starts node 0 as a group of its own, and node 1, which wants to join it, with the settings changed by `stranger`.
 async fn try_to_join(
-    patience: Duration,
+    deadline: Duration,
     stranger: impl FnOnce(&mut matriarch_raft::Settings),
 ) -> (Cluster, bool) {
     let mut cluster = Cluster::new(2);
@@ -31,7 +31,7 @@ async fn try_to_join(
     stranger(&mut joiner);
     cluster.start_with(1, joiner).await.unwrap();
     let mut status = cluster.group(1).status();
-    let joined = timeout(patience, status.when(|s| s.joined)).await.is_ok();
+    let joined = timeout(deadline, status.when(|s| s.joined)).await.is_ok();
     (cluster, joined)
 }
 
@@ -197,7 +197,7 @@ async fn three_nodes_bootstrap_with_mutual_tls_and_no_password() {
 }
 
 async fn knock_with_tls(
-    patience: Duration,
+    deadline: Duration,
     configure: impl FnOnce(&Authority, &Path, &mut matriarch_raft::Settings),
 ) -> bool {
     logs();
@@ -212,7 +212,7 @@ async fn knock_with_tls(
     configure(&authority, cluster.dir.path(), &mut settings);
     cluster.start_with(1, settings).await.unwrap();
     let mut status = cluster.group(1).status();
-    let joined = timeout(patience, status.when(|s| s.joined)).await.is_ok();
+    let joined = timeout(deadline, status.when(|s| s.joined)).await.is_ok();
     timeout(STEP, cluster.close()).await.unwrap();
     joined
 }

@@ -109,12 +109,12 @@ async fn a_dead_leader_is_replaced_and_returns_as_a_follower() {
         cluster.start(i).await;
     }
     let first = cluster.founded().await;
-    let reign = cluster.group(first).status().latest().lead.unwrap();
+    let leadership = cluster.group(first).status().latest().lead.unwrap();
     cluster.group(first).propose(b"one".to_vec()).await.unwrap();
     cluster.stop(first).await;
     let second = cluster.leader().await;
     let next = cluster.group(second).status().latest().lead.unwrap();
-    assert!(next.term > reign.term);
+    assert!(next.term > leadership.term);
     cluster.group(second).propose(b"two".to_vec()).await.unwrap();
     cluster.start(first).await;
     cluster
@@ -219,13 +219,13 @@ async fn a_wiped_node_returns_under_a_new_id_and_its_old_one_is_dropped() {
     assert_eq!(cluster.applied(wiped), [b"one".to_vec()]);
 
     // The old store is restored from a backup: it is refused and does not disturb the group.
-    let reign = cluster.group(cluster.leader().await).status().latest().lead;
+    let leadership = cluster.group(cluster.leader().await).status().latest().lead;
     cluster.wipe(wiped).await;
     std::fs::rename(&old_store, cluster.data_dir(wiped)).unwrap();
     cluster.start(wiped).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     let survivor = cluster.leader().await;
-    assert_eq!(cluster.group(survivor).status().latest().lead, reign);
+    assert_eq!(cluster.group(survivor).status().latest().lead, leadership);
     let refused = cluster.group(wiped).ask(
         cluster.id(survivor).await,
         b"hello".to_vec(),

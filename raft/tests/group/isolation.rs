@@ -12,7 +12,7 @@ use crate::common::{Cluster, addresses, logs};
 async fn a_follower_that_receives_no_messages_does_not_depose_the_leader() {
     logs();
     for _ in 0..3 {
-        if the_reign_goes_on().await {
+        if the_leadership_continues().await {
             return;
         }
     }
@@ -20,7 +20,7 @@ async fn a_follower_that_receives_no_messages_does_not_depose_the_leader() {
 }
 
 /// Isolates a follower and reconnects it. Returns whether the leader kept its leadership.
-async fn the_reign_goes_on() -> bool {
+async fn the_leadership_continues() -> bool {
     let mut cluster = Cluster::new(3);
     cluster.timing = (50, 200, 400);
     let behind = addresses(3);
@@ -32,12 +32,12 @@ async fn the_reign_goes_on() -> bool {
         cluster.start_with(i, settings).await.unwrap();
     }
     let leader = cluster.leader().await;
-    let reign = cluster.group(leader).status().latest().lead;
+    let leadership = cluster.group(leader).status().latest().lead;
     let deaf = (leader + 1) % 3;
     proxies[deaf].set(false);
     // More than four maximum election timeouts: without a real pre-vote the term would have grown by now.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let mut undisturbed = cluster.group(leader).status().latest().lead == reign;
+    let mut undisturbed = cluster.group(leader).status().latest().lead == leadership;
     for n in 0..10u8 {
         if cluster.group(leader).propose(vec![n]).await.is_err() {
             return false;
@@ -48,13 +48,13 @@ async fn the_reign_goes_on() -> bool {
     cluster
         .wait(deaf, "what it missed", |_| cluster.applied(deaf).len() == 10)
         .await;
-    undisturbed &= cluster.group(leader).status().latest().lead == reign;
+    undisturbed &= cluster.group(leader).status().latest().lead == leadership;
 
     proxies[leader].set(false);
     // A leader that cannot be reached still sends heartbeats and receives their answers on its own connections. Only
     // complete isolation ends its leadership.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    undisturbed &= cluster.group(leader).status().latest().lead == reign;
+    undisturbed &= cluster.group(leader).status().latest().lead == leadership;
     cluster.close().await;
     undisturbed
 }

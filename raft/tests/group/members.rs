@@ -182,11 +182,11 @@ async fn a_removed_member_is_refused_until_it_is_added_again() {
         .await;
     // It learns of its removal with its next request.
     let survivor = cluster.id(leader).await;
-    let told = cluster
+    let response = cluster
         .group(gone)
         .ask(survivor, b"hello".to_vec(), crate::common::STEP)
         .await;
-    assert!(told.unwrap_err().to_string().contains("was taken out"));
+    assert!(response.unwrap_err().to_string().contains("was taken out"));
     let status = cluster.wait(gone, "its end", |s| s.fatal.is_some()).await;
     assert_eq!(status.fatal.unwrap(), format!("node{gone} was taken out"));
     cluster.stop(gone).await;

@@ -1,4 +1,4 @@
-//! A child process that writes to a store, reports acknowledgements on a pipe, and is killed; and the judge, which
+//! A child process that writes to a store, reports acknowledgements on a pipe, and is killed; and the checker, which
 //! checks what the store must contain afterwards.
 
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ const DIR: &str = "MATRIARCH_STORAGE_CHILD";
 const UNSAFE: &str = "MATRIARCH_STORAGE_NO_FDATASYNC";
 
 /// SplitMix64: pseudo-random numbers that a seed reproduces.
-pub(crate) struct Chance(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Chance {
+impl Rng {
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -56,12 +56,12 @@ pub(crate) fn child() {
         ..Options::default()
     };
     let store = Store::open(Path::new(&dir), "herd", options).unwrap();
-    say("open");
+    report("open");
     let failed = write(&store).unwrap_err();
-    say(&format!("failed {failed}"));
+    report(&format!("failed {failed}"));
 }
 
-fn say(line: &str) {
+fn report(line: &str) {
     let mut out = std::io::stdout().lock();
     // A single write, so that a kill cannot truncate the line. A closed pipe means that the test has ended.
     if out
@@ -74,7 +74,7 @@ fn say(line: &str) {
 }
 
 fn write(store: &Store) -> Result<(), StorageError> {
-    let mut chance = Chance(u64::from(std::process::id()));
+    let mut rng = Rng(u64::from(std::process::id()));
     let mut next = store.last()?.map_or(0, |(index, _)| index + 1);
     if next == 0 {
         next = store.get(Meta::Purged)?.map_or(0, |pointer| number(&pointer) + 1);
@@ -84,11 +84,11 @@ fn write(store: &Store) -> Result<(), StorageError> {
     let (answer, answers) = sync_channel(64);
     loop {
         // Appends several entries before waiting, so that they share a sync.
-        let burst = chance.below(6);
+        let burst = rng.below(6);
         for _ in 0..burst {
             generation += 1;
             let index = next;
-            let bytes = entry(next, generation, chance.below(40));
+            let bytes = entry(next, generation, rng.below(40));
             next += 1;
             let answer = answer.clone();
             let line = format!("append {index} {generation}");
@@ -98,21 +98,21 @@ fn write(store: &Store) -> Result<(), StorageError> {
             );
         }
         for line in answers.iter().take(burst as usize) {
-            say(&line?);
+            report(&line?);
         }
-        match chance.below(12) {
+        match rng.below(12) {
             0 | 1 => {
                 vote += 1;
                 store.put(Meta::Vote, vote.to_le_bytes().to_vec())?;
-                say(&format!("vote {vote}"));
+                report(&format!("vote {vote}"));
             }
             2 => store.put_lazy(Meta::Committed, next.to_le_bytes().to_vec())?,
             3 if next > 10 => {
                 let purged = store.get(Meta::Purged)?.map_or(0, |pointer| number(&pointer) + 1);
-                next = (next - chance.below(9)).max(purged);
-                say(&format!("truncating {next}"));
+                next = (next - rng.below(9)).max(purged);
+                report(&format!("truncating {next}"));
                 store.truncate_from(next)?;
-                say(&format!("truncated {next}"));
+                report(&format!("truncated {next}"));
             }
             4 if next > 60
                 && store
@@ -120,9 +120,9 @@ fn write(store: &Store) -> Result<(), StorageError> {
                     .is_none_or(|pointer| number(&pointer) < next - 50) =>
             {
                 let index = next - 50;
-                say(&format!("purging {index}"));
+                report(&format!("purging {index}"));
                 store.purge_to(index, index.to_le_bytes().to_vec())?;
-                say(&format!("purged {index}"));
+                report(&format!("purged {index}"));
             }
             _ => {}
         }
@@ -152,7 +152,7 @@ fn number(bytes: &[u8]) -> u64 {
 
 /// The state that the store must have according to the child's reports.
 #[derive(Default)]
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     acknowledged: BTreeMap<u64, u64>,
     vote: u64,
     purged: Option<u64>,
@@ -162,8 +162,8 @@ pub(crate) struct Judge {
     pub(crate) lines: usize,
 }
 
-impl Judge {
-    pub(crate) fn hear(&mut self, line: &str) {
+impl Checker {
+    pub(crate) fn record(&mut self, line: &str) {
         let mut words = line.split(' ');
         let verb = words.next().unwrap();
         let mut argument = || words.next().and_then(|word| word.parse::<u64>().ok());
@@ -180,14 +180,16 @@ impl Judge {
 
     /// Opens the store and returns what is missing. Anything it contains beyond that becomes part of the expected
     /// state.
-    pub(crate) fn verdict(&mut self, dir: &Path) -> Result<(), String> {
+    pub(crate) fn verify(&mut self, dir: &Path) -> Result<(), String> {
         let store = Store::open(dir, "herd", Options::default()).map_err(|error| error.to_string())?;
-        let facts = |key| store.get(key).map(|value| value.map(|value| number(&value)));
+        let metadata = |key| store.get(key).map(|value| value.map(|value| number(&value)));
         let entries = store
             .read(0, u64::MAX, usize::MAX)
             .map_err(|error| error.to_string())?;
-        let vote = facts(Meta::Vote).map_err(|error| error.to_string())?.unwrap_or(0);
-        let purged = facts(Meta::Purged).map_err(|error| error.to_string())?;
+        let vote = metadata(Meta::Vote)
+            .map_err(|error| error.to_string())?
+            .unwrap_or(0);
+        let purged = metadata(Meta::Purged).map_err(|error| error.to_string())?;
         if vote < self.vote {
             return Err(format!("the vote went back from {} to {vote}", self.vote));
         }

@@ -23,13 +23,13 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     pub(crate) async fn new(from: &str, to: &str) -> Proxy {
-        let (open, seen) = watch::channel(true);
+        let (open, is_open) = watch::channel(true);
         let listener = TcpListener::bind(from).await.unwrap();
         let to: Arc<str> = to.into();
         let task = tokio::spawn(async move {
             loop {
                 let (caller, _) = listener.accept().await.unwrap();
-                tokio::spawn(carry(caller, to.clone(), seen.clone()));
+                tokio::spawn(carry(caller, to.clone(), is_open.clone()));
             }
         });
         Proxy { open, task }

@@ -74,9 +74,9 @@ impl Inbox for Echo {
     }
 
     fn handle(&self, from: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
-        let said = format!("{}:{}", from.name, String::from_utf8_lossy(&message));
-        self.0.send_modify(|messages| messages.push(said.clone()));
-        Box::pin(async move { said.into_bytes() })
+        let echo = format!("{}:{}", from.name, String::from_utf8_lossy(&message));
+        self.0.send_modify(|messages| messages.push(echo.clone()));
+        Box::pin(async move { echo.into_bytes() })
     }
 }
 
@@ -138,7 +138,7 @@ impl Cluster {
         let confirmed = async { while self.group(self.leader().await).confirm().await.is_err() {} };
         timeout(STEP, confirmed)
             .await
-            .expect("nobody can show that it leads");
+            .expect("no node can show that it leads");
     }
 
     pub(crate) fn data_dir(&self, i: usize) -> PathBuf {
@@ -171,8 +171,8 @@ impl Cluster {
     pub(crate) async fn start_with(&mut self, i: usize, settings: Settings) -> Result<(), StartError> {
         let applied = Applied::default();
         let machine = Box::new(Recorder(applied.clone()));
-        let (tells, messages) = watch::channel(Vec::new());
-        let group = Group::start(settings, machine, Arc::new(Echo(tells, applied.clone()))).await?;
+        let (sender, messages) = watch::channel(Vec::new());
+        let group = Group::start(settings, machine, Arc::new(Echo(sender, applied.clone()))).await?;
         self.running[i] = Some(Running {
             group,
             applied,
@@ -236,7 +236,7 @@ impl Cluster {
         }
         timeout(STEP, waits.join_next())
             .await
-            .expect("nobody leads")
+            .expect("no node leads")
             .unwrap()
             .unwrap()
     }
@@ -274,7 +274,7 @@ pub(crate) async fn wait(group: &Group, what: &str, until: impl FnMut(&Status) -
     let result = timeout(STEP, status.when(until))
         .await
         .map(|r| r.unwrap().clone());
-    result.unwrap_or_else(|_| panic!("waited in vain for {what}: {:?}", group.status().latest()))
+    result.unwrap_or_else(|_| panic!("timed out waiting for {what}: {:?}", group.status().latest()))
 }
 
 /// Enables logging of the code under test, if requested.
