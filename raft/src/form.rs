@@ -469,8 +469,8 @@ pub(crate) fn config(lease_ms: u64) -> Config {
         // Greater than the snapshot interval; otherwise every short delay of a follower would cost a snapshot.
         replication_lag_threshold: KEPT * 10,
         backoff: Some("50ms 100ms ... 500ms".to_owned()),
-        // With five voters (three may become five), a leader without a quorum could hold two followers forever.
-        quorum_loss_probe_interval: Some(lease_ms * 2),
+        // `timers` pauses the heartbeats of a leader without a quorum. This setting would pause its replication too.
+        quorum_loss_probe_interval: None,
         ..Config::default()
     }
 }

@@ -62,6 +62,9 @@ impl Group {
     /// Confirms this node's leadership (Raft's ReadIndex): a quorum acknowledged it after the call began, and
     /// everything committed before is applied here.
     pub async fn confirm(&self) -> Result<(), NotLeading> {
+        if self.node.heartbeats_paused.load(Ordering::SeqCst) {
+            return self.confirm_by_heartbeat().await;
+        }
         self.confirm_by(ReadPolicy::ReadIndex).await
     }
 

@@ -132,6 +132,8 @@ pub(crate) struct Node {
     last_leader_contact: Mutex<Option<Instant>>,
     /// Notified when openraft's state, vote or membership may have changed. Its own channels also report every heartbeat.
     pub(crate) raft_changed: Notify,
+    /// This node leads without a quorum and sends no heartbeats at present (`timers`).
+    pub(crate) heartbeats_paused: AtomicBool,
     /// The search for a group: what the operator sees of it, and the operator's decision.
     pub(crate) search: Search,
     pub(crate) hosts: Arc<Hosts>,
@@ -176,6 +178,7 @@ impl Node {
             in_group: AtomicBool::new(false),
             last_leader_contact: Mutex::default(),
             raft_changed: Notify::new(),
+            heartbeats_paused: AtomicBool::new(false),
             search: Search::default(),
             hosts: parts.hosts,
             store: Mutex::new(Some(parts.store)),

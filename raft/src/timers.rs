@@ -4,11 +4,12 @@
 //! responses, so short intervals would exclude every distant member. Its settings are therefore only deadlines (`form::config`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::AsyncRuntimeOf;
-use openraft::{Config, ServerState};
+use openraft::{Config, Instant as _, ServerState};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::node::Node;
@@ -36,10 +37,18 @@ pub(crate) async fn run(node: Arc<Node>) {
     let mut timeout = random_timeout();
     let mut round_ends = Instant::now();
     let mut has_campaigned = false;
+    let mut elected = None;
+    let lease = Duration::from_millis(settings.leader_lease_ms());
     loop {
         let server = leadership.borrow_watched().clone();
         if server.state == ServerState::Leader {
-            if raft.trigger().heartbeat().await.is_err() {
+            elected.take_if(|(by, _)| *by != server.vote);
+            let (_, elected_at) = elected.get_or_insert_with(|| (server.vote, Instant::now()));
+            let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
+            let age = acknowledged.map_or_else(|| elected_at.elapsed(), |at| at.elapsed());
+            let paused = is_paused(age, lease) && !server.membership_config.voter_ids().eq([server.id]);
+            node.heartbeats_paused.store(paused, Ordering::SeqCst);
+            if !paused && raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             sleep(heartbeat).await;
@@ -72,5 +81,26 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = sleep_until(due) => {}
             () = node.raft_changed.notified() => {}
         }
+    }
+}
+
+/// Returns whether a leader sends no heartbeats when the last acknowledgement of a quorum has this age.
+///
+/// A leader without a quorum could keep the followers that it still reaches from voting forever. So after its lease it alternately pauses
+/// and sends, for two leases each. Replication continues: a follower that returns without the last entry cannot be elected instead.
+fn is_paused(age: Duration, lease: Duration) -> bool {
+    age.checked_sub(lease)
+        .is_some_and(|overdue| (overdue.as_millis() / (2 * lease).as_millis()).is_multiple_of(2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeats_alternately_pause_and_resume_after_the_lease() {
+        let paused = [99, 100, 299, 300, 499, 500]
+            .map(|ms| is_paused(Duration::from_millis(ms), Duration::from_millis(100)));
+        assert_eq!(paused, [false, true, true, false, false, true]);
     }
 }

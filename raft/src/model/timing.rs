@@ -127,3 +127,26 @@ fn a_heartbeat_is_abandoned_when_its_response_would_no_longer_count() {
         assert_eq!(began.elapsed(), LEASE);
     });
 }
+
+#[test]
+fn a_leader_without_a_quorum_continues_to_replicate() {
+    with_group(async |world, leader, follower| {
+        let followers = || (0..world.count()).filter(|site| *site != leader);
+        followers().for_each(|site| world.crash(site));
+        assert!(timeout(LEASE, world.propose(leader)).await.is_err());
+        // The remaining majority includes the leader, whose log is the longest. So no other node can be elected.
+        (0..world.count() / 2).for_each(|n| world.start((follower + n) % world.count()));
+        sleep(LEASE).await;
+        assert_eq!(world.leader(), Some(leader));
+    });
+}
+
+#[test]
+fn a_leader_that_receives_nothing_lets_the_others_elect() {
+    with_group(async |world, leader, _| {
+        (0..world.count()).for_each(|site| world.conditions().cut[site][leader] = true);
+        tokio::spawn(world.clone().reader(leader));
+        sleep(8 * LEASE).await;
+        assert!(world.leader().is_some_and(|new| new != leader));
+    });
+}
