@@ -58,7 +58,7 @@ async fn find(cluster: &TestCluster, operation: &str, table: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_abandoned_cutover_keeps_the_primary_and_the_copy_and_a_rollback_needs_one_request() {
+async fn an_abandoned_cutover_keeps_the_primary_and_the_copy() {
     const ROWS: &str = "SELECT count(*) FROM t";
     let mut options = Options::synchronous("quorum");
     options.postgresql = "  before_stop: sh {dir}/before-stop\n".to_owned();
@@ -90,17 +90,6 @@ async fn an_abandoned_cutover_keeps_the_primary_and_the_copy_and_a_rollback_need
 
     node.command("restore cutover --force").await;
     expect_everywhere(&cluster, ROWS, "0").await;
-    let (status, text) = node
-        .rest
-        .request("POST", "/restore", r#"{"action": "rollback"}"#)
-        .await;
-    assert_eq!(status, 202, "{text}");
-    cluster
-        .until("the end of the rollback", RETURN_S, async || {
-            phase(&cluster).await.as_deref() == Some("")
-        })
-        .await;
-    expect_everywhere(&cluster, ROWS, "1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -232,7 +232,7 @@ impl Session<'_, '_> {
             ));
         }
         let warning = format!(
-            "A rollback gives up EVERY commit since the cutover. They remain in the repository, on a timeline of their own. {CONSEQUENCES}\nCommits made while the rollback is being prepared are discarded too. The rollback continues if this command is interrupted; `matriarch procedure cancel` stops it."
+            "A rollback gives up EVERY commit since the cutover. They remain in the repository, on a timeline of their own. {CONSEQUENCES}\nCommits made while the rollback is being prepared are discarded too. If this command is interrupted, see `matriarch restore status`, and run it again unless the restore was rolled back."
         );
         let in_place = if restore.mode == RestoreMode::InPlace {
             " It overwrites the data directory of a standby."
@@ -243,9 +243,7 @@ impl Session<'_, '_> {
         if !restore.is_rollback {
             status = self.send(&json!({"action": "rollback"})).await?;
         }
-        // It waits after an earlier attempt has failed, and always if the Raft leader runs version 0.9.0.
-        let is_waiting = !status.has_ended() && status.restore.as_ref().is_some_and(|now| now.is_rollback);
-        if is_waiting && (restore.is_rollback || status.setback().is_none()) {
+        if status.restore.as_ref().is_some_and(|restore| restore.is_rollback) {
             status = self.send_cutover(&status).await?;
         }
         if status.state == RunState::Canceled {

@@ -5,7 +5,7 @@
 //!   test       archive --> prepare --> cleanup
 //!   side copy  archive --> prepare --> ready --(finish)--> cleanup
 //!   cluster    archive --> prepare --> ready --(cutover)--> seal --> cutover --> exchange --> serving --(finish)--> cleanup
-//!   rollback   serving --> archive --> prepare --> seal --> cutover --> exchange --> cleanup
+//!   rollback   serving --> archive --> prepare --> ready --(cutover)--> seal --> cutover --> exchange --> cleanup
 //! ```
 //!
 //! A copy that goes into production must be on a timeline above every other one. After a promotion it is not, and is made again. A
@@ -357,11 +357,6 @@ fn finish(restore: &Restore, view: &View<'_>) -> Result<Step, Refusal> {
     Ok(enter(restore, CleanUp(outcome)))
 }
 
-/// Whether its cutover needs no further request: it is a rollback that has not stopped to wait for an operator.
-fn is_unattended(restore: &Restore) -> bool {
-    restore.is_rollback && restore.error.is_none() && restore.phase != Ready
-}
-
 /// Whether a higher timeline than the copy's was reserved.
 fn is_overtaken(restore: &Restore, state: &State) -> bool {
     restore
@@ -401,8 +396,7 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
             );
             Ok(enter(
                 &Restore {
-                    // A rollback that has not waited for an operator continues by itself.
-                    error: error.filter(|_| !is_unattended(restore)),
+                    error,
                     copy: None,
                     ..restore.clone()
                 },
@@ -416,17 +410,13 @@ pub(super) fn advance(restore: &Restore, evidence: &Evidence<'_>) -> Result<Step
         (Prepare, None, Some(copy)) if restore.plan.mode == RestoreMode::Test => {
             Ok(passed(restore, copy, view))
         }
-        (Prepare, None, copy @ Some(_)) => {
-            let prepared = Restore {
+        (Prepare, None, copy @ Some(_)) => Ok(enter(
+            &Restore {
                 copy,
                 ..restore.clone()
-            };
-            if !is_unattended(restore) {
-                return Ok(enter(&prepared, Ready));
-            }
-            let begun = cutover(evidence.procedure, &prepared, state.reserved, view);
-            Ok(begun.unwrap_or_else(|refusal| abandon(&prepared, &refusal.message)))
-        }
+            },
+            Ready,
+        )),
         (Seal, Some(why), _) => Ok(abandon(restore, &why.to_string())),
         (Seal, ..) if progress.is_done => match evidence.primary() {
             Err(Waiting(why)) if evidence.elapsed_s() >= TIMEOUT_S => Ok(abandon(restore, &why)),
