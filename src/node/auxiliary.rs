@@ -49,9 +49,7 @@ pub struct Auxiliary {
     /// When a heartbeat last arrived in all of its databases.
     pub(super) heartbeat_at: Option<Moment>,
     /// The progress of logical replication while it is behind.
-    pub(super) catch_up: stall::Tracker,
-    /// How many tables a refill had copied at the last check.
-    pub(super) copied_tables: usize,
+    pub(super) catch_up: stall::RestartingTracker,
 }
 
 /// A data directory beside the node's own, and how a server in it is configured.
@@ -120,7 +118,12 @@ impl Place {
     pub(super) async fn remove_data(&self) -> Result<(), Failure> {
         let data = UpgradeData::of(&self.postgres()?);
         let dirs = self.dirs.clone();
-        blocking(move || data.remove_data(&dirs)).await
+        Ok(
+            stall::watch_blocking("remove a data directory of the upgrade", move || {
+                data.remove_data(&dirs)
+            })
+            .await?,
+        )
     }
 
     /// Attaches its guard, which may watch a running server already.
@@ -141,8 +144,8 @@ impl Place {
             ops,
             sessions: None,
             heartbeat_at: None,
-            copied_tables: 0,
-            catch_up: stall::Tracker::default(),
+
+            catch_up: stall::RestartingTracker::default(),
         })
     }
 }

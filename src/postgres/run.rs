@@ -141,10 +141,7 @@ impl Program {
     fn late(&self) -> PostgresError {
         let seconds = self.deadline.as_secs();
         if self.is_long {
-            return Self::failed(
-                self.name,
-                format!("it was stopped after {seconds} s without progress"),
-            );
+            return Self::failed(self.name, format!("no progress for {seconds} s"));
         }
         PostgresError::Late {
             what: self.name.to_owned(),
@@ -419,7 +416,7 @@ mod tests {
             .await;
         let why = ended.map(drop).unwrap_err().to_string();
         assert_eq!(output, "worked");
-        assert_eq!(why, "postgres failed: it was stopped after 2 s without progress");
+        assert_eq!(why, "postgres failed: no progress for 2 s");
     }
 
     #[tokio::test]

@@ -31,6 +31,43 @@ impl Tracker {
     }
 }
 
+/// The progress of work that begins again from its last position after each error, as logical replication does.
+#[derive(Debug, Default)]
+pub struct RestartingTracker {
+    position: u64,
+    /// The last and the highest amount of work at that position, and how often the amount has fallen.
+    last: u64,
+    highest: u64,
+    restarts: u32,
+    tracker: Tracker,
+}
+
+impl RestartingTracker {
+    /// After so many restarts at one position, repeated work is no longer progress.
+    const RESTARTS: u32 = 3;
+
+    /// Like [`Tracker::observe`]; a new `position` is progress too.
+    pub fn observe(&mut self, position: u64, work: u64, now: Moment) -> Duration {
+        if position != self.position {
+            *self = Self {
+                position,
+                ..Self::default()
+            };
+        }
+        self.restarts = self.restarts.saturating_add(u32::from(work < self.last));
+        self.last = work;
+        self.highest = self.highest.max(work);
+        self.tracker.observe(
+            if self.restarts < Self::RESTARTS {
+                work
+            } else {
+                self.highest
+            },
+            now,
+        )
+    }
+}
+
 /// A counter of the work that a process and its descendants have done; only a change is meaningful.
 pub fn work_done(pid: i32) -> u64 {
     /// The fields with the CPU time of the process and of its children that have exited.
@@ -96,7 +133,7 @@ pub(crate) async fn watch_backends<T>(
 }
 
 /// Runs file operations on another thread, and awaits them for as long as that makes progress. They cannot be canceled.
-pub(crate) async fn watch_blocking<T: Send + 'static>(
+pub async fn watch_blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
 ) -> Result<T, PostgresError> {
@@ -119,6 +156,26 @@ pub(crate) async fn watch_blocking<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn work_that_keeps_starting_over_has_stalled() {
+        let stalls = |sample: fn(u64) -> (u64, u64)| {
+            let mut tracker = RestartingTracker::default();
+            (0..120).any(|minute| {
+                let (position, work) = sample(minute);
+                tracker.observe(position, work * PROGRESS, Moment(minute * 60_000)) >= LIMIT
+            })
+        };
+        assert!(stalls(|minute| (0, minute % 4)));
+        assert!(
+            !stalls(|minute| (minute / 4, minute % 4)),
+            "its position advances"
+        );
+        assert!(
+            !stalls(|minute| (0, minute % 70)),
+            "a large transaction is repeated once"
+        );
+    }
 
     #[test]
     fn slow_work_adds_up_to_progress_but_polling_does_not() {

@@ -358,7 +358,10 @@ impl BackupCopy {
         if control.state == "shut down" {
             Ok(())
         } else {
-            Err(transient!("the copy has not shut down cleanly"))
+            Err(transient!(
+                "the copy did not shut down cleanly; its state is \"{}\"",
+                control.state
+            ))
         }
     }
 

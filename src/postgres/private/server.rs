@@ -139,6 +139,6 @@ impl PrivateServer {
         let connected = config.connect(tokio_postgres::NoTls).await;
         connected
             .map(Connection::spawn)
-            .map_err(refused("connect to the copy"))
+            .map_err(refused("connect to the temporary server"))
     }
 }

@@ -14,9 +14,10 @@ use std::time::Duration;
 
 const TABLES: &str = "SELECT format('%I.%I', schemaname, tablename) FROM pg_publication_tables \
      WHERE pubname = 'matriarch_upgrade' AND schemaname NOT IN ('information_schema', 'matriarch_upgrade') ORDER BY 1";
-/// Both servers write values the same way.
+/// Both servers write values the same way. The backend takes part in a parallel scan, so that its progress is visible.
 const SETTINGS: &str = "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
-     SET bytea_output = hex; SET array_nulls = on; SET xmloption = content; SET idle_in_transaction_session_timeout = 0";
+     SET bytea_output = hex; SET array_nulls = on; SET xmloption = content; SET idle_in_transaction_session_timeout = 0; \
+     SET parallel_leader_participation = on";
 /// Longest time for which the writers of a table wait for the target instance.
 const HELD: Duration = Duration::from_secs(1);
 /// Time that the target instance gets to catch up before that.

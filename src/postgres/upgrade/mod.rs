@@ -183,7 +183,8 @@ impl Contents {
     /// Collects statistics for the planner. A failure on a table is logged.
     pub async fn analyze(&self, databases: &[Database]) -> Result<(), PostgresError> {
         // The functions of an index may rely on the usual path; they run as the table's owner.
-        const STEPS: &str = "SELECT format('SET search_path = public; ANALYZE %s', oid::regclass) FROM pg_class \
+        // A table that a client keeps locked is skipped before the wait counts as a stall.
+        const STEPS: &str = "SELECT format('SET search_path = public; SET lock_timeout = 600000; ANALYZE %s', oid::regclass) FROM pg_class \
              WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND NOT relispartition ORDER BY oid < 16384, relpages";
         for (_, name) in databases {
             let steps = self.column(name, "list the tables", STEPS).await?;

@@ -292,20 +292,36 @@ impl Replication {
         self.session.run_long_sql(None, what, &sql).await.map(drop)
     }
 
+    /// The sum of the positions that the subscribers of these databases have confirmed; only a change is meaningful.
+    pub async fn confirmed_sum(&self, databases: &[Database]) -> Result<u64, PostgresError> {
+        let sql =
+            format!("SELECT confirmed_flush_lsn - '0/0', database FROM pg_replication_slots WHERE {SLOTS}");
+        Ok(self
+            .numbers_of(databases, &sql)
+            .await?
+            .into_iter()
+            .fold(0, u64::wrapping_add))
+    }
+
+    /// Runs a query for numbers with the names of their databases, and returns those of `databases`.
+    async fn numbers_of<T: std::str::FromStr>(
+        &self,
+        databases: &[Database],
+        sql: &str,
+    ) -> Result<Vec<T>, PostgresError> {
+        let mut rows = self.rows(None, "read the progress of replication", sql).await?;
+        rows.retain(|row| databases.iter().any(|(_, name)| Some(name) == row.last()));
+        Ok(rows.iter().filter_map(|row| row.first()?.parse().ok()).collect())
+    }
+
     /// The [work](crate::stall::work_done) of the processes that send or apply the upgrade's changes of these databases.
     pub async fn work_done(&self, databases: &[Database]) -> Result<u64, PostgresError> {
         let sql = format!(
             "SELECT pid, datname FROM pg_stat_activity WHERE pid IN (SELECT active_pid FROM pg_replication_slots WHERE {SLOTS} \
              UNION SELECT pid FROM pg_stat_subscription WHERE subname LIKE '{NAME}%')"
         );
-        let rows = self.rows(None, "list the replication processes", &sql).await?;
-        let wanted = rows
-            .iter()
-            .filter(|row| databases.iter().any(|(_, name)| Some(name) == row.last()));
-        Ok(wanted
-            .filter_map(|row| row.first()?.parse().ok())
-            .map(crate::stall::work_done)
-            .sum())
+        let pids = self.numbers_of(databases, &sql).await?;
+        Ok(pids.into_iter().map(crate::stall::work_done).sum())
     }
 
     /// Ends every session but our own.

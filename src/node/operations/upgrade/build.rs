@@ -92,7 +92,7 @@ impl Target {
             .send_heartbeat(&target, databases, random_run(), HEARTBEAT_WAIT)
             .await?;
         let Some((_, name)) = late.first() else {
-            instance.catch_up = stall::Tracker::default();
+            instance.catch_up = stall::RestartingTracker::default();
             return Ok(None);
         };
         let behind = format!(
@@ -100,7 +100,8 @@ impl Target {
             self.upgrade.target
         );
         let behind = self.with_worker_error(behind, instance, since_ms).await?;
-        self.require_progress(instance, &late, &behind).await?;
+        let position = self.session.replication().confirmed_sum(&late).await?;
+        self.require_progress(instance, &late, position, &behind).await?;
         Ok(Some(behind))
     }
 
@@ -109,11 +110,12 @@ impl Target {
         &self,
         instance: &mut Auxiliary,
         databases: &[Database],
+        position: u64,
         state: &str,
     ) -> Result<(), Failure> {
         let sent = self.session.replication().work_done(databases).await?;
         let applied = instance.ops.session.replication().work_done(databases).await?;
-        if instance.catch_up.observe(sent + applied, clock::now()) >= stall::LIMIT {
+        if instance.catch_up.observe(position, sent + applied, clock::now()) >= stall::LIMIT {
             return Err(permanent!(
                 "replication has made no progress for {} s: {state}",
                 stall::LIMIT.as_secs()

@@ -15,7 +15,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::procedure::upgrade::duty::Stage;
 use matriarch_core::procedure::upgrade::why_not_ready;
-use matriarch_postgres::{Assembly, Difference, UpgradeData};
+use matriarch_postgres::{Assembly, Difference, UpgradeData, stall};
 use matriarch_watch::{Awaited, Latest};
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -77,13 +77,18 @@ impl Target {
         let place = self.place_of_copy()?;
         let linked = UpgradeData::of(&place.postgres()?);
         let main = self.main.postgres.clone();
-        blocking(move || linked.link_from(&place.dirs, &main, &tables, decoded)).await?;
+        stall::watch_blocking("link the table files", move || {
+            linked.link_from(&place.dirs, &main, &tables, decoded)
+        })
+        .await?;
         self.upgrade_copy("step 2 of 4: pg_upgrade").await?;
 
         let new = UpgradeData::of(&self.place()?.postgres()?);
         let main = self.main.postgres.clone();
         let offer = Offer {
-            difference: Arc::new(blocking(move || new.difference_to(&main)).await?),
+            difference: Arc::new(
+                stall::watch_blocking("list the new files", move || new.difference_to(&main)).await?,
+            ),
             copy: self.record_copy(Stage::Linked, None)?,
             asked_at: clock::now(),
         };

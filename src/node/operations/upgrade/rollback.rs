@@ -75,12 +75,9 @@ impl Target {
             .await?;
         self.handle.set_step(&step);
         self.handle.detail(format!("{copied} of {all} tables"));
-        // The worker of a small table can finish between two measurements.
-        if std::mem::replace(&mut instance.copied_tables, copied) != copied {
-            instance.catch_up = Default::default();
-        }
         if copied < all {
-            self.require_progress(instance, databases, &step).await?;
+            self.require_progress(instance, databases, copied as u64, &step)
+                .await?;
             return Ok(TargetOutcome::Waits);
         }
         session.contents().analyze(databases).await?;
