@@ -306,6 +306,7 @@ impl Scenario {
             "primary_hang_timeout_ms" => self.settings.primary_hang_timeout_ms = number(value),
             "failsafe_mode" => self.settings.failsafe_mode = true,
             "use_pg_rewind" => self.settings.postgresql.use_pg_rewind = true,
+            "keep_on_rewind_failure" => self.settings.postgresql.remove_on_rewind_failure = Some(false),
             "use_slots" => self.settings.postgresql.use_slots = value != "no",
             "standby" => {
                 self.settings.standby_cluster = (value != "no").then(|| StandbyCluster {
