@@ -368,7 +368,7 @@ impl Core {
             Operation::Stop(_) => self.role.killed(observed.now),
             // Only a person can make room for the database cluster.
             Operation::Clear => self.actions.push(Action::Exit(Err(Unfit::Misplaced(why)))),
-            Operation::Rewind { .. } if observed.effective.remove_on_rewind_failure != Some(false) => {
+            Operation::Rewind { .. } => {
                 self.data.data = Data::Broken(format!("pg_rewind failed: {why}"));
             }
             Operation::RestartStandby { .. } => {

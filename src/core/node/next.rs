@@ -2,6 +2,7 @@
 
 use super::Core;
 use super::data::DataDirStatus;
+use super::ledger::DataOperation;
 use super::observation::Observation;
 use super::operation::{Before, Cutover, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{due_sync_proof, wanted};
@@ -662,6 +663,12 @@ impl Core {
         let asked = &self.reinit;
         let removes = observed.effective.remove_on_diverged_timelines;
         let diverged = self.data.data != Data::Absent && !asked.is_pending;
+        let has_failed_rewind = diverged && self.ledger.doing == Some(DataOperation::Rewind);
+        if has_failed_rewind && observed.effective.remove_on_rewind_failure == Some(false) {
+            return Some(Step::Blocked(format!(
+                "remove_data_directory_on_rewind_failure is false, so the data is kept until you run `matriarch reinit`: {why}"
+            )));
+        }
         if diverged && removes == Some(false) {
             return Some(Step::Blocked(format!(
                 "{why}, and remove_data_directory_on_diverged_timelines is false"
