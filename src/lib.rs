@@ -1,76 +1,99 @@
 //! Matriarch keeps PostgreSQL available. One daemon runs on each node; the nodes agree among themselves by Raft.
 //!
-//! This is the map of the tree. `README.md` says what the program promises, `docs/design.md` why it holds.
+//! This is the map of the source tree. `README.md` states what the program guarantees, and `docs/design.md` why that holds.
 //!
-//! # The way of a decision
+//! # Control flow
 //!
-//! ```text
-//!   postgres::Probe --> cluster::Report --> leader::reports --> decide::rules::plan --> Raft's log
-//!                                                                                          |
-//!   postgres::* <-- node::operations <-- core::node <-- decide::duty::duty <-- State <-- cluster::apply
-//! ```
-//!
-//! Every node reports what it sees. Where the Raft leader is, `plan` proposes at most one command at a time. Each node applies the
-//! log and derives from it what it owes, its *duty*. `plan`, `duty` and `apply` are pure functions.
-//!
-//! The two loops are state machines, `core::node` and `core::leader`: they are given what is seen and return actions, and know neither
-//! clock, file, socket nor task. A driver beside each carries the actions out and decides nothing. The simulator drives the same two.
-//!
-//! # Where things stand
-//!
-//! This crate has the drivers, the REST API and the command line. The others in `src/`, each of which uses only those to its left:
+//! Every node reports what it observes. The Raft leader proposes at most one command at a time. Each node applies the log, and derives its
+//! *duty* from the agreed state.
 //!
 //! ```text
-//!   core <-- base <-- guard <-- postgres        core: cluster, decide, config, procedure, health, and both state machines
-//!                 <-- proxy                     base: clock, sys, helper, tls
+//!   leader:  core::leader::reports --> core::decide::rules::plan, else core::procedure::plan --> Raft log
+//!                   ^                                                                               |
+//!   node:    core::node::report                                        node::machine, core::cluster::apply
+//!                   ^                                                                               |
+//!            core::node::finish <-- node::operations <-- core::node::{next, begin} <-- core::node::duty_rules
 //! ```
 //!
-//! `watch` (channels without locks) is shared with `raft/`, and `testing` supports the unit tests.
+//! `core::node` and `core::leader` are state machines: they take observations and return actions, and use no clock, file, socket or task.
+//! `node::driver` and `leader::driver` carry the actions out. The simulator drives the same state machines.
 //!
-//! | folder | what | look here for |
+//! # Three paths through the code
+//!
+//! A failover in quorum mode:
+//!
+//! 1. `core::node::primary`, `node::reachability`: the primary's report is late, so the other members try its port.
+//! 2. `core::decide::fence`: the leader commits `Act::Fence`, and grants no more leases.
+//! 3. `node::operations::follow::promise`: each standby ends its stream, and reports the end of its WAL.
+//! 4. `core::decide::fence`: once the promises suffice, `Act::Elect` names the member, its epoch, its timeline and its quorum.
+//! 5. `core::node::next::become_primary`, `node::operations::promote`: with a lease, that member promotes its server.
+//! 6. `postgres::sql::proof`: the new quorum flushes the barrier. The gate opens, and `proxy_control::routing` sends clients there.
+//!
+//! The rejoin of the former primary:
+//!
+//! 1. `node::operations::upkeep::{inspect, read_end}`: the node reads where its WAL ends.
+//! 2. `core::decide::rejoin`: that is after the fork, so its duty is `Rewind`. `core::node::next::rewind` may require a clone instead.
+//! 3. `core::node::begin::replace_data`: the ledger records the rewind and a new incarnation.
+//! 4. `node::operations::rewind`, `postgres::datadir::rewind`: the diverged WAL is saved, and pg_rewind runs.
+//! 5. `node::operations::follow::start`, `core::decide::sync`: the standby starts, and enters the quorum.
+//!
+//! A restore of the cluster, whose phases `core::procedure::restore` advances:
+//!
+//! 1. `cli::commands::restore`, `api::requests`, `leader::requests`, `core::procedure::backup::request`: the procedure starts.
+//! 2. `core::procedure::backup::duty`, `node::backup::jobs`, `postgres::backup::copy`: one member restores and recovers a copy.
+//! 3. `node::operations::cutover`: after the operator's request, the primary stops with all of its WAL archived, and the entry is committed.
+//! 4. `core::node::restore`, `node::operations::restore::move_data`, `postgres::datadir::restore_dir`: that member installs the copy.
+//! 5. `node::operations::restart`: it starts as the primary, and the others rejoin as above.
+//!
+//! # Layout
+//!
+//! This crate has the drivers, the REST API and the command line. The other crates in `src/` depend on each other as follows:
+//!
+//! ```text
+//!   core <-- base <-- guard <-- postgres
+//!            base <-- proxy
+//! ```
+//!
+//! | directory | contents | where to look |
 //! |---|---|---|
-//! | `core/cluster` | pure data: what the nodes agree on and tell each other | a field of the agreed state (`state`), of a report (`report`), an entry of the log (`command`) |
-//! | `core/decide` | pure judgement | the table of the rules of failover (`rules`), the fence of a silent primary (`fence`), what begins and ends a second site (`standby_cluster`), what a node owes (`duty`), whether data is rewound or copied (`rejoin`), what keeps the WAL archive complete (`archive`), margins and least values of `ttl` (`lease`) |
-//! | `core/procedure` | pure state machines of rolling restarts, site switches, upgrades, backups and restores | the phases of one (`mod.rs` of its folder), what may overlap (`overlap`), what a node does with its target instance (`upgrade::duty`) |
-//! | `core/health` | the pure health model | a condition: its row in `cluster::condition`, its check in the file of its topic; what is measured for it (`node::monitor`) |
-//! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core::leader`), leases (`core::leader::reports`), operators' orders, switchovers, membership |
-//! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::node::next`), what the ledger says meanwhile (`core::node::begin`), its steps (`operations`, one file each), what a full disk or repeated crashes lead to (`core::node::health`), the self-tests (`core::node::self_tests`, then `self_tests`), the remedies for a stalled standby (`core::node::stall`), text scenarios of all that (`core/node/testdata`), the ledger's file (`ledger`) |
-//! | `guard` | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |
-//! | `postgres` | everything that touches PostgreSQL's programs, files and SQL | the data directory, clones and rewinds (`datadir`), `wal`, replication `slots`, configuration files (`conf`), processes (`server`), pgBackRest (`backup`), connections and statements (`sql`) |
-//! | `proxy` | client connections, in a process of its own | a connection (`client`), who is sent where (`proxy_control::routing`), the move of a session to the next primary (`moving`), what a client relies on (`session::state`), what a server connection has (`session::backend`) |
-//! | [`api`] | the REST API | a document (the table in `route`, then `documents`), an order such as `POST /switchover` (`requests`), a health probe such as `/replica` (`health`), a metric (`metrics` for Patroni's, `metrics_matriarch`, `metrics_proxy`), its certificates (`tls`), its unix socket (`local`) |
-//! | [`cli`] | the command line | a command: the file of its name in `commands` |
-//! | `core/config` | node file and dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table`; `configs/reference.yaml` is written by a test |
-//! | [`daemon`] | start, reload and stop of `matriarch run` | the order in which the parts begin and end, `systemd` |
-//! | [`log`], [`notify`], [`vip`] | the daemon's log; HAProxy and PgBouncer are told; the virtual address | |
-//! | `helper`, `rest_client`, `certificates`, `tls`, `sys`, `clock` | processes that outlive the daemon; requests to a node's API; expiry and renewal of certificates; TLS of outgoing connections, and private keys; system calls; the only clock | |
+//! | `core/cluster` | the data that nodes agree on and exchange | the agreed `state`, a `report`, a log entry (`command`) |
+//! | `core/decide` | decision logic | the failover `rules`, an `impaired` primary, the synchronous set (`sync`), the WAL `archive`, margins (`lease`) |
+//! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, a stalled standby (`stall`), a full disk or crashes (`health`), scenarios (`testdata`) |
+//! | `core/leader` | the state machine of the Raft leader | leases (`reports`), `switchover`, `membership` |
+//! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
+//! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |
+//! | `core/config` | the node file and the dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table` |
+//! | `core/postgres` | the types in which `postgres` reports what it observes | |
+//! | `base` | what several crates need of the system | the only `clock`, `durable` writes, processes that outlive the daemon (`helper`), `tls`, `sys` |
+//! | `guard` | the process between the daemon and PostgreSQL | the enforcement of the lease (`guard_loop`), the `watchdog` |
+//! | `postgres` | PostgreSQL's binaries, files and SQL | `datadir`, `wal`, `slots`, `conf`, pgBackRest (`backup`), `upgrade`, all other servers (`private`), the limit of long work (`stall`) |
+//! | `proxy` | client connections, in a process of its own | a `client`, the move of a session (`moving`), the protocol (`session`) |
+//! | [`node`] | the driver of every node | `operations` (one file each), `periodic` checks such as those of `monitor`, `backup` jobs, the `ledger` |
+//! | [`leader`] | the driver of the Raft leader | operators' `requests`, `membership` |
+//! | [`api`] | the REST API | the table in `route`, JSON responses (`documents`), changes (`requests`), probes (`health`), `metrics` |
+//! | [`cli`] | the command line | the file of a command's name in `commands` |
+//! | [`daemon`] | the start, reload and stop of `matriarch run` | the order in which the parts start; [`renewal`] rereads the node file |
+//! | `proxy_control`, [`vip`], [`notify`] | the routing of clients: by the proxy, the virtual IP, HAProxy and PgBouncer | |
+//! | [`log`], `rest_client`, `certificates` | logging; requests to a node's API; the expiry and reload of certificates | |
 //!
-//! The modules form layers, which `chaos-tests/tests/architecture.rs` lists and checks.
+//! `watch` (channels without locks) is shared with `raft/`, and `testing` supports the unit tests. The modules form layers, which
+//! `chaos-tests/tests/architecture.rs` checks. `raft/` (consensus on opaque bytes) and `storage/` (its durable log) know nothing of
+//! PostgreSQL. `chaos-tests/` has the tests on real clusters, the simulator, the fault injector and the benchmarks.
 //!
-//! # Words
+//! # Terms
 //!
-//! - **epoch**: the number of a primacy; it grows with every change of primary, with every restart of one, and with every fence.
-//! - **lease**: the right to accept writes in an epoch until a deadline. **fence**: to end that right, by stopping PostgreSQL (`guard`) or by
-//!   having the standbys promise to stream from it no more (`decide::fence`).
-//! - **gate**: whether clients are led to the primary. It opens after the promotion, in a synchronous mode after a
-//!   *barrier*: the proof that the agreed standbys have everything that was ever acknowledged.
-//! - **duty**: what a node has to do by what is agreed. **verdict**: what the leader's rules say.
-//!
-//! Below this crate stand `raft/` (agreement; it carries opaque bytes) and `storage/` (a durable log); neither knows PostgreSQL.
-//! `chaos-tests/` holds the tests on real clusters (`tests`), the simulator (`simulator`), random faults on real clusters
-//! (`src/chaos`) and the benchmarks (`src/bin/bench`).
-//!
-//! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::requests` takes the
-//! order, `leader` checks the request, `decide` judges what follows, `cluster` has its agreed state. Permanent slots: `config` reads them,
-//! `node::operations` keeps them, `postgres` makes them. A major upgrade: `procedure` decides every step,
-//! `node::operations::upgrade` carries it out on a `node::auxiliary` instance, `postgres` runs pg_upgrade. Backups and restores:
-//! `config::backup` reads the repository's settings, `procedure::backup` and `procedure::restore` decide every step, `node::backup`
-//! runs the jobs, `postgres::backup` runs pgBackRest.
-//!
-//! # Differences from what one may expect
-//!
-//! The cipher list of the REST API is parsed in `config`, because it is a key of the node file. Secrets for new clusters are drawn in
-//! `cli`, because only commands draw them.
+//! - **leader**: the Raft leader. The **holder** is the member that `Primacy` names as the primary, or as the leader of a standby cluster.
+//! - **epoch**: the holder's term number. It increases with every change or restart of the primary, and with every fence. It is
+//!   **confirmed** once the log records that the promotion has happened.
+//! - **lease**: the right to accept writes in an epoch until a deadline.
+//! - **fence**: to end that right, either by stopping PostgreSQL or by the standbys' durable **promise** not to stream from it again.
+//! - **quorum**: the standbys that acknowledge commits, and how many must. It is unrelated to Raft's majority.
+//! - **gate**: whether clients are routed to the primary (`Report::serves`). In a synchronous mode it opens after the **barrier**
+//!   (`Operation::Prove`): a new WAL record that the quorum has flushed.
+//! - **duty**: what a node must do now. **verdict**: the result of the leader's rules.
+//! - **ledger**: the file in which a node records used epochs, its promise and unfinished operations.
+//! - **incarnation**: the identity of one copy of the data; a clone or a rewind changes it.
+//! - **cutover**: the Raft entry with which the data of a restore or an upgrade replaces the cluster's.
 
 // An unoptimized build copies a future into every frame that awaits it, which can overflow the stack of a worker.
 #![deny(clippy::large_futures)]

@@ -339,12 +339,12 @@ impl ApiServer {
 
     /// Binds another address. If the old sockets block it, they are closed first, and opened again if binding still fails.
     async fn move_to(&mut self, listen: &str) -> Result<Vec<TcpListener>, ApiError> {
-        let in_the_way = self
+        let address_conflict = self
             .ports
             .iter()
             .any(|port| listen.ends_with(&format!(":{port}")));
         let bound = bind(listen).await;
-        if bound.is_ok() || !in_the_way {
+        if bound.is_ok() || !address_conflict {
             return bound;
         }
         self.moved.send_replace(true);

@@ -163,7 +163,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
         _ => None,
     };
     if let Some(ops) = &ops {
-        ops.warn_of_programs();
+        ops.warn_about_binaries();
     }
     let controls = Controls {
         renewal: Arc::new(Renewal::new(config.clone(), std::env::vars().collect())),
@@ -467,7 +467,7 @@ async fn live(
         let held_lease = held_lease.clone();
         let vip_lease = vip_lease.clone();
         let until = move || match role {
-            vip::VipRole::Primary => held_lease.seen().until,
+            vip::VipRole::Primary => held_lease.observe().until,
             vip::VipRole::Proxy => vip_lease.until(),
         };
         tokio::spawn(vip::keep(vip, until, facts.subscribe(), is_shut.clone(), hold))

@@ -41,7 +41,7 @@ pub async fn run(
             () = reports.news() => {}
             () = tokio::time::sleep(Duration::from_millis(wait_ms)) => {}
             Ok(()) = refusing.changed() => {}
-            Some(answer) = answers.recv() => core.heard_of(answer),
+            Some(answer) = answers.recv() => core.on_voter_answer(answer),
         }
         let ttl_ms = state.latest().ttl_ms;
         if ttl_ms > 0 && clock::now().since(begun) > wait_ms + ttl_ms / 2 {
@@ -72,7 +72,7 @@ pub async fn run(
             settings: &rules,
             partners: &partners,
         };
-        let judgement = reports.judge(&agreed, clock::now(), clock::wall_ms(), core.is_alert());
+        let judgement = reports.evaluate(&agreed, clock::now(), clock::wall_ms(), core.is_alert());
         let caught_up = raft.peers_level.iter().filter(|(_, caught_up)| *caught_up);
         let caught_up: Vec<u64> = caught_up.map(|(id, _)| *id).filter(|id| *id != raft.id).collect();
         let holder = now.primacy.held().and_then(|(holder, _)| now.member(holder));

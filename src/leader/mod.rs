@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  report --> MemberReports::hear --> confirm leadership with a quorum --> MemberReports::grant --> response with lease
-//!                   \--> MemberReports::judge --> withhold leases of the old epoch --> propose
+//!                   \--> MemberReports::evaluate --> withhold leases of the old epoch --> propose
 //! ```
 //!
 //! Invariant: once a verdict moves primacy, this leader grants no further lease for the old epoch. Verdicts and

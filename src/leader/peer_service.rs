@@ -101,7 +101,7 @@ impl PeerService {
         let member = report.member().clone();
         // Several reports of a member may be on their way at once, and arrive out of order.
         let opens = !self.reports.knows_later(&report) && self.note_gate(&report, &state, at);
-        let duplicate_of = self.reports.hear(report, &state, &settings, at);
+        let duplicate_of = self.reports.receive(report, &state, &settings, at);
         let Some((group, ..)) = self.group.get() else {
             return PeerReply::NotLeader;
         };

@@ -208,7 +208,7 @@ async fn round(
         return Ok(None);
     };
     let reports = input.digest.iter().filter_map(|aged| aged.report.archive);
-    keeper.hear(probe.system_id.unwrap_or_default(), reports);
+    keeper.receive(probe.system_id.unwrap_or_default(), reports);
     let is_holder = state.primacy.holder() == Some(me);
     let leads = is_holder && state.is_confirmed() && state.timeline() == probe.timeline;
     if probe.in_recovery {

@@ -262,7 +262,7 @@ impl Driver {
         let mut event = Event::Observe;
         let mut is_stopping = false;
         while !self.step(&mut core, event).await? {
-            let rest_ms = core.rest_ms(self.parts.held_lease.seen(), clock::now());
+            let rest_ms = core.rest_ms(self.parts.held_lease.observe(), clock::now());
             event = tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(rest_ms)) => Event::Observe,
                 Ok(()) = self.inputs.guard.changed() => Event::Observe,
@@ -477,7 +477,7 @@ impl Driver {
                     ..observe_server(ops, archive.report)
                 })
                 .unwrap_or_default(),
-            lease: parts.held_lease.seen(),
+            lease: parts.held_lease.observe(),
             remote: self.inputs.remote.latest_and_update(),
             survey: self.inputs.survey.latest_and_update(),
             progress: running.and_then(|job| job.progress.latest()),
@@ -592,7 +592,7 @@ impl Driver {
             Action::LogPortOwner => {
                 // A server that cannot listen exits at once, and its log does not name the program.
                 self.workers.spawn_blocking(move || {
-                    if let Some(why) = ops.postgres.postmaster().in_the_way() {
+                    if let Some(why) = ops.postgres.postmaster().address_conflict() {
                         tracing::error!("{why}");
                     }
                 });

@@ -52,7 +52,7 @@ pub struct FenceNotice {
 
 impl FenceNotice {
     /// Reads the end of the WAL and notifies every voter; returns how many have received the notice.
-    pub async fn speak(self) -> Result<usize, Failure> {
+    pub async fn send(self) -> Result<usize, Failure> {
         let sender = Arc::new(MessageSender::new(&self.raft).map_err(Failure::permanent)?);
         let message = Arc::new(self.message().await);
         let tasks: Vec<_> = self

@@ -68,7 +68,7 @@ impl HeldLease {
     }
 
     /// The lease as decisions depend on it.
-    pub fn seen(&self) -> LeaseObservation {
+    pub fn observe(&self) -> LeaseObservation {
         let inner = self.lock();
         LeaseObservation {
             is_vouched: inner.vouched,

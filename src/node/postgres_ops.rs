@@ -95,13 +95,13 @@ impl PostgresOps {
         let mut renewed = self.clone();
         renewed.apply(self.settings.reread(config));
         if UpgradeData::of(&renewed.postgres).bin_dir() != UpgradeData::of(&self.postgres).bin_dir() {
-            renewed.warn_of_programs();
+            renewed.warn_about_binaries();
         }
         renewed
     }
 
     /// Warns if the node file names the binaries of a former version.
-    pub fn warn_of_programs(&self) {
+    pub fn warn_about_binaries(&self) {
         let configured = &self.settings.section.bin_dir;
         let used = UpgradeData::of(&self.postgres).bin_dir();
         if let Some(configured) = configured.as_ref().filter(|configured| **configured != used) {
@@ -290,7 +290,7 @@ impl PostgresOps {
             tracing::warn!("{why}");
         }
         let postmaster = self.postgres.postmaster();
-        self.remove_half_segments().await?;
+        self.remove_incomplete_segments().await?;
         let node_files = self.node_files();
         blocking(move || node_files.forget()).await?;
         let mut effective = self.filter.accepted(self.effective(settings)).await;
@@ -349,9 +349,9 @@ impl PostgresOps {
     }
 
     /// Removes incomplete WAL segments that would make a start or a promotion fail; only while no WAL is received.
-    pub async fn remove_half_segments(&self) -> Result<(), Failure> {
+    pub async fn remove_incomplete_segments(&self) -> Result<(), Failure> {
         let wal = self.postgres.wal();
-        blocking(move || wal.remove_half_segments()).await
+        blocking(move || wal.remove_incomplete_segments()).await
     }
 
     /// The lowest values with which a standby starts.

@@ -1,5 +1,5 @@
 //! Connects to the node of a primary whose daemon is silent, from where its standbys connect from: to its PostgreSQL, and if
-//! that refuses the connection, to its daemon. What follows from the result is `core/primary.rs`.
+//! that refuses the connection, to its daemon. What follows from the result is `core/node/primary.rs`.
 
 use matriarch_core::cluster::Reachability;
 use matriarch_core::node::Primary;

@@ -255,7 +255,7 @@ impl SettingsFilter {
             messages.push(line);
             refused.insert(rejected.name.clone(), before.cloned());
         };
-        match self.postgres.start_check().vet(&given.parameters).await {
+        match self.postgres.start_check().validate(&given.parameters).await {
             Ok(found) => found
                 .iter()
                 .for_each(|rejected| refuse(rejected, &mut trial, last)),
@@ -448,7 +448,7 @@ impl SettingsFilter {
         let log_failure =
             |why: PostgresError| tracing::warn!("could not validate a configuration change: {why}");
         if !fresh.is_empty() {
-            match self.postgres.start_check().vet(fresh).await {
+            match self.postgres.start_check().validate(fresh).await {
                 Ok(refused) if refused.is_empty() => {}
                 Ok(refused) => return refused.iter().map(describe).collect(),
                 Err(why) => log_failure(why),

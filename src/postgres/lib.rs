@@ -23,7 +23,8 @@
 //! Invariants:
 //! - The guard starts and stops the server; this module only specifies how ([`StartSpec`]).
 //! - The directory named `data_dir` is either a complete database cluster or one that PostgreSQL refuses to start: copies
-//!   are made in `<data_dir>.matriarch-new`, rewinds in `<data_dir>.rewinding`, and each is renamed when complete.
+//!   are made in `<data_dir>.matriarch-new`, rewinds in `<data_dir>.rewinding`, and each is renamed when complete. The exception
+//!   is a rewind in place ([`Postgres::rewind`]), during which only the ledger keeps the daemon from starting the data.
 //! - Old data is never removed before its replacement is complete; it is kept in `<data_dir>.moved-<n>`. Where the disk has
 //!   no room for both, the operator or a setting must have allowed its early removal.
 //! - Tablespaces and a WAL directory on another disk are moved, copied and removed with their data directory (external_dirs.rs).

@@ -213,7 +213,7 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
         all: state.members.keys().filter_map(endpoint).collect(),
         peers: others.filter_map(peer).collect(),
         next: next.and_then(endpoint),
-        is_cutover: state.cutover().is_some(),
+        is_cutover: state.upgrade_in_cutover().is_some(),
         restored: state.last_restore().map_or(Epoch(0), |restored| restored.epoch),
         system_id: state.system_id,
     }

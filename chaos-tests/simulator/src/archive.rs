@@ -202,7 +202,7 @@ fn keep(world: &mut World, n: usize, position: Lsn) {
     };
     let mut keeper = std::mem::take(&mut local.keeper);
     let digest = node.daemon.iter().flat_map(|daemon| daemon.answer.digest.iter());
-    keeper.hear(SYSTEM, digest.filter_map(|aged| aged.report.archive));
+    keeper.receive(SYSTEM, digest.filter_map(|aged| aged.report.archive));
     let from = match world.mutation {
         Mutation::ArchiveUnretained => floor(position.0),
         _ => keeper.retain_from(&server, u64::MAX).0.min(floor(position.0)),

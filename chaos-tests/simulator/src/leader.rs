@@ -128,7 +128,7 @@ fn evaluate(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<
     };
     let wall_ms = world.now / 1_000 + ahead_ms;
     let acts = daemon.lead.is_alert();
-    let mut evaluation = daemon.member_reports.judge(&agreed, now, wall_ms, acts)?;
+    let mut evaluation = daemon.member_reports.evaluate(&agreed, now, wall_ms, acts)?;
     if world.mutation == Mutation::CandidateUnchecked {
         let ended = |view: &View<'_>| view.ended().is_some();
         let ended = daemon.member_reports.look(&agreed, now, 0, ended);
@@ -224,7 +224,7 @@ pub fn on_reachability_response(
     let voter = world.nodes[from].raft_id();
     if let Some(daemon) = world.daemon(n) {
         let at = now;
-        daemon.lead.heard_of(VoterAnswer {
+        daemon.lead.on_voter_answer(VoterAnswer {
             voter,
             asked_at,
             age_ms,

@@ -10,9 +10,9 @@
 //!    ------------                               -----
 //!    cluster::apply        <-- committed --     raft       terms, pre-votes, log, ReadIndex, leadership transfer
 //!    leader::core, reports <-- reports ---      net        loss, delay, duplicates, reordering, cuts, one-way cuts
-//!    node::core            <-- observations -   daemon     collects observations, as the drivers do
+//!    core::node            <-- observations -   daemon     collects observations, as the drivers do
 //!                          --> Action ---->     operations start, promote, rewind, copy, promise, prove
-//!    node::core::lease     --> deadline --->    guard      fences at the deadline
+//!    core::node::lease     --> deadline --->    guard      fences at the deadline
 //!                                               server     postmaster, orphans
 //!    leader: switchovers   <-- requests ----    operator, membership
 //!    procedure             <-- requests ----    procedure  scripts of operators, disturbed in every phase

@@ -78,7 +78,7 @@ pub fn receive(world: &mut World, from: usize, n: usize, report: Report, serial:
     };
     let _ = daemon
         .member_reports
-        .hear(report, &node.state, &node.settings, now);
+        .receive(report, &node.state, &node.settings, now);
     if !leads {
         world.send(n, from, Message::Reply(None, serial));
         return;

@@ -17,7 +17,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::node::{OperationResult, Slot};
 use matriarch_core::procedure::backup;
-use matriarch_core::procedure::backup::duty::{CopyOrder, Job, job};
+use matriarch_core::procedure::backup::duty::{CopySpec, Job, job};
 use std::collections::BTreeMap;
 
 /// The longest duration of a job, milliseconds. A failover fits into it.
@@ -123,7 +123,7 @@ fn archive(world: &mut World, n: usize) -> Lsn {
     end.lsn
 }
 
-fn copy(world: &mut World, n: usize, spec: &CopyOrder) -> Option<RestoredCopy> {
+fn copy(world: &mut World, n: usize, spec: &CopySpec) -> Option<RestoredCopy> {
     let name = spec.id.to_string();
     let reserved = spec.attempt.reserved?;
     let id = world.fresh();

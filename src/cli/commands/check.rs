@@ -183,7 +183,7 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     if let Some(why) = config::version_warning(&config.bootstrap.settings, postgres.version().num) {
         findings.warnings.push(format!("postgresql.bin_dir: {why}"));
     }
-    findings.warnings.extend(postgres.postmaster().in_the_way());
+    findings.warnings.extend(postgres.postmaster().address_conflict());
     let saved = postgres.data().saved_configuration().ok().flatten();
     let saved = saved.and_then(|text| config::settings(&text).ok());
     let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);

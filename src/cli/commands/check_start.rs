@@ -40,7 +40,7 @@ async fn tried(
 ) -> Result<Vec<String>, PostgresError> {
     let major = postgres.version().major;
     let mut effective = config::effective(section, &config.scope, &config.bootstrap.settings, major);
-    let mut refused = postgres.start_check().vet(&effective.parameters).await?;
+    let mut refused = postgres.start_check().validate(&effective.parameters).await?;
     effective.leave_out(&refused.iter().map(|one| (one.name.clone(), None)).collect());
     // `bootstrap.pg_hba` is appended to the `pg_hba.conf` that initdb writes, so it is tried alone.
     let (key, hba) = match effective.pg_hba {

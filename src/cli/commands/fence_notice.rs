@@ -44,7 +44,7 @@ impl SendFenceNotice {
             near: Some(self.near).filter(|near| near.0 > 0),
         };
         let voters = notice.note.peers.len();
-        let notified = block_on(async { notice.speak().await.map_err(|why| refused!("{why}")) })?;
+        let notified = block_on(async { notice.send().await.map_err(|why| refused!("{why}")) })?;
         eprintln!(
             "matriarch fence-notice: the primary (epoch {}) was stopped; notified {notified} of {voters} voters",
             self.epoch

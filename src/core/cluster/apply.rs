@@ -545,7 +545,7 @@ fn adopt_upstream(
 
 /// The primary goes on with the data of its target instance, whose log has a history of its own.
 fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> Result<(), Refusal> {
-    let cutover = state.cutover().and_then(|upgrade| {
+    let cutover = state.upgrade_in_cutover().and_then(|upgrade| {
         Some((
             upgrade.primary.clone()?,
             upgrade.standbys.clone(),

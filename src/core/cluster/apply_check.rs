@@ -14,7 +14,9 @@ pub(super) fn check(old: &State, new: &State) -> Result<(), Refusal> {
         return Err(refusal!("a change of primary requires a new epoch"));
     }
     // The target instances of an upgrade have data of their own, with its own history.
-    let leader = old.cutover().and_then(|upgrade| upgrade.primary.as_ref());
+    let leader = old
+        .upgrade_in_cutover()
+        .and_then(|upgrade| upgrade.primary.as_ref());
     let is_upgrade =
         new.epoch > old.epoch && leader.is_some_and(|second| new.system_id == Some(second.system_id));
     let is_rebuild = new.epoch > old.epoch && old.primacy.is_standby() && new.primacy.is_standby();

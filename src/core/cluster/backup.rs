@@ -340,7 +340,7 @@ impl State {
 
     /// Whether the cutover of an upgrade or a restore ends the current epoch.
     pub fn is_cutting_over(&self) -> bool {
-        self.cutover().is_some() || self.is_stopping_for_restore()
+        self.upgrade_in_cutover().is_some() || self.is_stopping_for_restore()
     }
 
     /// The timeline that the last restore or rollback of the whole cluster began.

@@ -71,7 +71,7 @@ pub enum Act {
         /// Its timeline.
         timeline: Timeline,
     },
-    /// `member` becomes primary in `epoch` by promotion to the reserved `timeline`.
+    /// `member` becomes primary in `epoch` by promotion to the reserved `timeline`. The synchronous modes use `Elect` instead.
     Promote {
         /// The new primary.
         member: MemberName,

@@ -11,7 +11,7 @@ pub enum Origin {
     Bootstrap,
     /// By promoting its standby to the reserved timeline.
     Promotion,
-    /// By starting the same data again on the same timeline.
+    /// By starting its data on the timeline that it is on. After a cutover, that is the newly installed data.
     Restart,
     /// Not at all: it leads a standby cluster, and follows the primary of another one.
     Standby,

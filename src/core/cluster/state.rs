@@ -114,7 +114,7 @@ impl State {
     }
 
     /// The upgrade whose cutover ends the current epoch.
-    pub fn cutover(&self) -> Option<&Upgrade> {
+    pub fn upgrade_in_cutover(&self) -> Option<&Upgrade> {
         self.upgrade()
             .filter(|upgrade| upgrade.phase == UpgradePhase::Cutover(self.epoch))
     }

@@ -241,7 +241,7 @@ impl ArchiveKeeper {
     }
 
     /// Processes the members' reports about the database cluster `system_id`.
-    pub fn hear(&mut self, system_id: u64, reports: impl Iterator<Item = ArchiveReport>) {
+    pub fn receive(&mut self, system_id: u64, reports: impl Iterator<Item = ArchiveReport>) {
         if self.known.system_id != system_id {
             *self = Self::default();
             self.known.system_id = system_id;

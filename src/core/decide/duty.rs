@@ -2,6 +2,8 @@
 //!
 //! A node may be stricter than the leader's plan, never laxer: without a lease for its agreed epoch it does not serve
 //! as primary, and an epoch that was used once is never used again.
+//!
+//! This is the last rule of `node::duty_rules`. The earlier ones add what only the node knows, and the duties of procedures.
 
 use super::lease;
 use super::rejoin::{OwnWal, Rejoin, rejoin};
@@ -104,11 +106,11 @@ pub enum Duty {
     Demote(Epoch),
     /// Prepare the cutover of an upgrade or a restore as primary of this epoch, then stop for it.
     Cutover(Epoch),
-    /// Exchange the data of the two servers: the second one has the agreed data.
+    /// Exchange the data directory with that of an upgrade's target instance, which has the agreed data.
     Exchange,
     /// Move data into or out of the data directory for a restore.
     MoveData(crate::cluster::DataMove),
-    /// Stop PostgreSQL at once: it may not be primary.
+    /// Stop PostgreSQL immediately, whatever its role. The duty of a standby after `Act::Fence` is `Promise` instead.
     Fence(String),
     /// Shut the standby down: this node is no longer a member.
     Withdraw(String),

@@ -3,6 +3,8 @@
 //! Two servers promoted from the same ancestor can choose the same timeline number, and pg_rewind then finds nothing to do
 //! although the data differs. So the number alone proves nothing: WAL may continue only on a timeline of the agreed history and
 //! not beyond the agreed fork. Everything else is rewound or cloned.
+//!
+//! `node::next::rewind` turns a rewind into a clone if the settings exclude it, and `node::finish` does so if it fails.
 
 use crate::cluster::{Lsn, MemberName, State, Timeline, WalEnd};
 

@@ -3,6 +3,9 @@
 //! The order is essential: facts to record come first, then the bootstrap, then an epoch that its holder ended, then
 //! a healthy primary, then a silent one. The table is dumped to a golden file, so that every change of rules is a
 //! reviewable diff.
+//!
+//! The table is therefore not in chronological order. A synchronous failover is `fence`, `await-standbys`, `promote-after-fence`,
+//! `promoted` and `sync-settled`; an asynchronous one is `await-lease-expiry`, `promote-after-lease` and `promoted`.
 
 use super::candidate::{Candidate, candidates, check_inherited, named, preference, with_losses, withheld};
 use super::lease::PATRONI_LEAST_TTL_MS;

@@ -278,7 +278,7 @@ pub fn last_lsn(postgres: &PostgresReport) -> Option<Lsn> {
 }
 
 /// Whether a report shows a running primary in `epoch`.
-pub fn serves(report: &Report, epoch: Epoch) -> bool {
+pub fn runs_as_primary(report: &Report, epoch: Epoch) -> bool {
     matches!(report.epoch_claim, EpochClaim::Holding { epoch: held } if held == epoch)
         && report
             .postgres
@@ -289,7 +289,7 @@ pub fn serves(report: &Report, epoch: Epoch) -> bool {
 /// Whether a report shows the running primary of `epoch`, or the running leader of a standby cluster.
 pub fn leads(state: &State, report: &Report, epoch: Epoch) -> bool {
     if !state.primacy.is_standby() {
-        return serves(report, epoch);
+        return runs_as_primary(report, epoch);
     }
     let runs = |postgres: &PostgresReport| {
         postgres.role == Role::Replica && postgres.state == PostgresState::Running

@@ -1,7 +1,7 @@
 //! The Raft leader's state machine: what to propose, which voters to query, and when to transfer leadership.
 //!
 //! ```text
-//!   MemberReports::judge --> Evaluation + LeaderObservation --> Core::step --> Vec<Action>
+//!   MemberReports::evaluate --> Evaluation + LeaderObservation --> Core::step --> Vec<Action>
 //! ```
 //!
 //! It uses no clock, socket or task. `leader/driver.rs` and the simulator carry out its actions.
@@ -143,7 +143,7 @@ impl Core {
     }
 
     /// Applies a voter's answer.
-    pub fn heard_of(&mut self, answer: VoterAnswer) {
+    pub fn on_voter_answer(&mut self, answer: VoterAnswer) {
         self.reachability.answered(answer);
     }
 

@@ -274,7 +274,7 @@ impl MemberReports {
 
     /// Stores a report that arrived at `now`. If another live node uses the same name, keeps that node's report and
     /// returns its peer address.
-    pub fn hear(
+    pub fn receive(
         &self,
         mut report: Report,
         state: &State,
@@ -467,7 +467,7 @@ impl MemberReports {
     }
 
     /// Evaluates the rules. With `acts`, a verdict that ends the current epoch also withholds its lease.
-    pub fn judge(&self, agreed: &Agreed<'_>, now: Moment, wall_ms: u64, acts: bool) -> Option<Evaluation> {
+    pub fn evaluate(&self, agreed: &Agreed<'_>, now: Moment, wall_ms: u64, acts: bool) -> Option<Evaluation> {
         let mut inner = self.lock();
         let state = agreed.state;
         if !inner.note_agreed(state, now) {

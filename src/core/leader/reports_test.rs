@@ -33,7 +33,7 @@ impl TestLeader {
             .note_state(&leader.scenario.state, leader.scenario.now);
         leader.reports.note_lead(Some(VOTE), leader.scenario.now);
         for name in ["a", "b", "c"] {
-            leader.hear(name, |_| {});
+            leader.receive(name, |_| {});
         }
         leader
     }
@@ -44,16 +44,16 @@ impl TestLeader {
         report
     }
 
-    fn hear(&self, name: &str, change: impl FnOnce(&mut Report)) -> Option<String> {
+    fn receive(&self, name: &str, change: impl FnOnce(&mut Report)) -> Option<String> {
         let mut report = self.report(name);
         change(&mut report);
         let scenario = &self.scenario;
         self.reports
-            .hear(report, &scenario.state, &scenario.settings, scenario.now)
+            .receive(report, &scenario.state, &scenario.settings, scenario.now)
     }
 
     fn end(&self, epoch: Epoch) {
-        self.hear("a", |report| {
+        self.receive("a", |report| {
             let end = Some(WalEnd::default());
             let why = "postmaster died".to_owned();
             report.epoch_claim = EpochClaim::Ended { epoch, end, why };
@@ -70,9 +70,9 @@ impl TestLeader {
             .grant(&name.into(), epoch, &scenario.state, scenario.now)
     }
 
-    fn judge(&self) -> Option<Evaluation> {
+    fn evaluate(&self) -> Option<Evaluation> {
         let scenario = &self.scenario;
-        self.reports.judge(
+        self.reports.evaluate(
             &agreed(&scenario.state, &scenario.settings),
             scenario.now,
             scenario.wall_ms,
@@ -81,7 +81,7 @@ impl TestLeader {
     }
 
     fn rule(&self) -> &'static str {
-        self.judge().unwrap().rule
+        self.evaluate().unwrap().rule
     }
 
     /// Applies the verdict without recording the new state in the reports.
@@ -104,8 +104,8 @@ impl TestLeader {
     /// All members but `a` keep reporting until the lease of `a` has expired.
     fn expire_lease_of_a(&mut self) {
         self.advance(2_120);
-        self.hear("b", |_| {});
-        self.hear("c", |_| {});
+        self.receive("b", |_| {});
+        self.receive("c", |_| {});
     }
 }
 
@@ -115,7 +115,7 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     let mut leader = TestLeader::open();
     assert_eq!(leader.rule(), "primary-running");
     let pause = |leader: &TestLeader| {
-        let evaluation = leader.judge().unwrap();
+        let evaluation = leader.evaluate().unwrap();
         (evaluation.calm, evaluation.changes_in_ms)
     };
     assert_eq!(pause(&leader), (true, Some(500)));
@@ -123,8 +123,8 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     assert_eq!(pause(&leader), (true, Some(201)));
     leader.advance(1);
     assert_eq!(pause(&leader), (false, Some(200)));
-    leader.hear("a", |_| {});
-    leader.hear("b", |_| {});
+    leader.receive("a", |_| {});
+    leader.receive("b", |_| {});
     assert_eq!(pause(&leader), (false, Some(200)), "c is the last");
     leader.advance(200);
     assert_eq!(pause(&leader), (false, Some(101)), "until nobody counts on it");
@@ -132,7 +132,7 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     assert_eq!(pause(&leader).1, Some(199), "a and b are next");
     leader.advance(198);
     for name in ["a", "b", "c"] {
-        leader.hear(name, |_| {});
+        leader.receive(name, |_| {});
     }
     assert_eq!(pause(&leader), (true, Some(500)));
 }
@@ -142,14 +142,14 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
 fn a_primary_with_a_late_report_is_flagged_until_its_lease_expires() {
     let mut leader = TestLeader::open();
     leader.grant("a", FIRST).unwrap();
-    let holder_late = |leader: &TestLeader| leader.judge().unwrap().holder_late;
+    let holder_late = |leader: &TestLeader| leader.evaluate().unwrap().holder_late;
     leader.advance(300);
     assert!(!holder_late(&leader), "nobody is fenced for silence");
     let copy = leader.scenario.state.members[&"a".into()].info.incarnation;
     let alone = crate::cluster::Quorum::only("a".into(), copy);
     leader.scenario.state.sync.quorums.push(alone);
     assert!(holder_late(&leader));
-    leader.hear("a", |_| {});
+    leader.receive("a", |_| {});
     leader.advance(299);
     assert!(!holder_late(&leader));
     leader.advance(1);
@@ -167,7 +167,7 @@ fn an_evaluation_that_is_not_acted_on_does_not_withhold_the_lease() {
     let agreed = agreed(&scenario.state, &scenario.settings);
     let look = leader
         .reports
-        .judge(&agreed, scenario.now, scenario.wall_ms, false);
+        .evaluate(&agreed, scenario.now, scenario.wall_ms, false);
     assert_ne!(look.unwrap().rule, "primary-running");
     assert!(leader.grant("a", FIRST).is_some());
 }
@@ -178,7 +178,7 @@ fn a_queued_report_is_recognized_as_superseded() {
     let lying = leader.report("a");
     assert!(!leader.reports.knows_later(&lying));
     leader.advance(10);
-    leader.hear("a", |_| {});
+    leader.receive("a", |_| {});
     assert!(leader.reports.knows_later(&lying));
     let again = Report {
         run: lying.run + 1,
@@ -210,10 +210,10 @@ fn only_a_leader_grants_leases_or_evaluates_rules() {
     let leader = TestLeader::open();
     leader.reports.note_lead(None, leader.scenario.now);
     assert_eq!(leader.grant("a", FIRST), None);
-    assert!(leader.judge().is_none());
+    assert!(leader.evaluate().is_none());
     leader.reports.note_lead(Some(LATER), leader.scenario.now);
     assert!(leader.grant("a", FIRST).is_some());
-    assert_eq!(leader.judge().unwrap().vote, LATER);
+    assert_eq!(leader.evaluate().unwrap().vote, LATER);
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_failover_decision_withholds_the_lease_until_it_is_known_to_have_failed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     assert_eq!(leader.rule(), "promote-after-lease");
-    leader.hear("a", |_| {});
+    leader.receive("a", |_| {});
     assert_eq!(
         leader.rule(),
         "primary-running",
@@ -251,7 +251,7 @@ fn a_decision_that_keeps_the_primary_does_not_withhold_the_lease() {
     let mut leader = TestLeader::open();
     assert_eq!(leader.rule(), "primary-running");
     assert!(leader.grant("a", FIRST).is_some());
-    leader.hear("b", |report| report.info.api_url.push('/'));
+    leader.receive("b", |report| report.info.api_url.push('/'));
     assert_eq!(leader.rule(), "register");
     assert!(leader.grant("a", FIRST).is_some());
     leader.advance(700);
@@ -271,7 +271,7 @@ fn a_new_term_or_epoch_stops_withholding_the_lease() {
 
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    let evaluation = leader.judge().unwrap();
+    let evaluation = leader.evaluate().unwrap();
     leader.apply_verdict(evaluation);
     assert!(leader.grant("b", Epoch(2)).is_some());
     assert_eq!(leader.grant("a", FIRST), None);
@@ -282,7 +282,7 @@ fn a_state_read_before_a_failover_grants_no_lease_after_it() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     let before = leader.scenario.state.clone();
-    let evaluation = leader.judge().unwrap();
+    let evaluation = leader.evaluate().unwrap();
     leader.apply_verdict(evaluation);
     leader
         .reports
@@ -291,7 +291,7 @@ fn a_state_read_before_a_failover_grants_no_lease_after_it() {
         .reports
         .grant(&"a".into(), FIRST, &before, leader.scenario.now);
     assert_eq!(late, None, "a was deposed while its answer was being written");
-    let evaluation = leader.reports.judge(
+    let evaluation = leader.reports.evaluate(
         &agreed(&before, &leader.scenario.settings),
         leader.scenario.now,
         leader.scenario.wall_ms,
@@ -304,7 +304,7 @@ fn a_state_read_before_a_failover_grants_no_lease_after_it() {
 fn a_new_holder_gets_a_full_lease_period_even_before_the_state_is_observed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    let evaluation = leader.judge().unwrap();
+    let evaluation = leader.evaluate().unwrap();
     leader.apply_verdict(evaluation);
     assert_eq!(
         leader.rule(),
@@ -312,7 +312,7 @@ fn a_new_holder_gets_a_full_lease_period_even_before_the_state_is_observed() {
         "b has not even heard that it was chosen"
     );
     leader.advance(2_119);
-    leader.hear("c", |_| {});
+    leader.receive("c", |_| {});
     assert_eq!(leader.rule(), "await-lease-expiry");
     leader.advance(1);
     assert_eq!(leader.rule(), "promote-after-lease");
@@ -328,7 +328,7 @@ fn a_lowered_ttl_counts_from_when_it_was_first_seen() {
     leader.advance(60_000);
     leader.scenario.state.ttl_ms = 2_000;
     leader.scenario.state.revision = Revision(2);
-    leader.hear("a", |_| {});
+    leader.receive("a", |_| {});
     assert_ne!(leader.rule(), "settle-ttl", "a grant of 30 s may be a moment old");
     leader.advance(30_399);
     assert_ne!(leader.rule(), "settle-ttl");
@@ -349,7 +349,7 @@ fn only_a_grant_for_the_current_epoch_postpones_failover() {
     leader.advance(2_000);
     assert!(leader.grant("a", FIRST).is_some());
     leader.advance(2_119);
-    leader.hear("b", |_| {});
+    leader.receive("b", |_| {});
     assert_eq!(leader.rule(), "await-lease-expiry");
 }
 
@@ -363,14 +363,14 @@ fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
             .unpromotable
             .clone()
     };
-    leader.hear("a", |report| report.unpromotable = Some("tired".to_owned()));
-    leader.hear("a", |report| report.sent_at = Moment(report.sent_at.0 - 1));
+    leader.receive("a", |report| report.unpromotable = Some("tired".to_owned()));
+    leader.receive("a", |report| report.sent_at = Moment(report.sent_at.0 - 1));
     assert!(
         trouble(&leader).is_some(),
         "that was said later than this was sent"
     );
     // The boot-time clock of a rebooted machine starts again.
-    leader.hear("a", |report| {
+    leader.receive("a", |report| {
         report.run = 9;
         report.sent_at = Moment(1);
     });
@@ -382,7 +382,7 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
     let mut leader = TestLeader::open();
     leader.advance(1_000);
     // The guard's report comes from another run and was sent while the daemon was stopped.
-    leader.hear("a", |report| {
+    leader.receive("a", |report| {
         report.run = 77;
         report.epoch_claim = EpochClaim::Ended {
             epoch: FIRST,
@@ -393,13 +393,13 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
     let reported_at = leader.scenario.now;
     for run in [0, 9] {
         leader.advance(10);
-        leader.hear("a", |report| report.run = run);
+        leader.receive("a", |report| report.run = run);
         assert_eq!(
             leader.grant("a", FIRST),
             None,
             "what the daemon knew before it was stopped"
         );
-        leader.hear("a", |report| {
+        leader.receive("a", |report| {
             report.run = run;
             report.epoch_claim = EpochClaim::None;
         });
@@ -418,7 +418,7 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
     };
     for reported_end in [Some(end), None] {
         leader.advance(10);
-        leader.hear("a", |report| {
+        leader.receive("a", |report| {
             report.run = 9;
             report.epoch_claim = EpochClaim::Ended {
                 epoch: FIRST,
@@ -431,7 +431,7 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
         assert!(matches!(epoch_claim, EpochClaim::Ended { end: known, .. } if *known == Some(end)));
     }
     leader.scenario.state.epoch = Epoch(2);
-    leader.hear("a", |report| report.run = 9);
+    leader.receive("a", |report| report.run = 9);
     assert!(matches!(
         leader.reports.lock().reports[&"a".into()].report.epoch_claim,
         EpochClaim::Holding { .. }
@@ -448,7 +448,7 @@ fn each_epoch_end_is_timestamped_by_its_first_report() {
     let ended_at = |leader: &TestLeader| leader.reports.lock().reports[&"a".into()].ended_at;
     assert_eq!(ended_at(&leader), Some(reported_at));
     leader.advance(300);
-    let evaluation = leader.judge().unwrap();
+    let evaluation = leader.evaluate().unwrap();
     assert_eq!(evaluation.rule, "promote-caught-up");
     leader.scenario.state.epoch = Epoch(2);
     leader.end(Epoch(2));
@@ -462,21 +462,21 @@ fn of_two_nodes_with_one_name_the_first_is_kept_while_a_lease_of_it_may_run() {
         report.info.raft_addr = "elsewhere:2222".to_owned();
         report.info.incarnation = Some(Incarnation(99));
     };
-    assert_eq!(leader.hear("a", twin), Some("a:2222".to_owned()));
+    assert_eq!(leader.receive("a", twin), Some("a:2222".to_owned()));
     assert_eq!(
         leader.reports.lock().reports[&"a".into()].report,
         leader.report("a")
     );
     leader.advance(2_119);
-    assert_eq!(leader.hear("a", twin), Some("a:2222".to_owned()));
+    assert_eq!(leader.receive("a", twin), Some("a:2222".to_owned()));
     leader.advance(1);
-    assert_eq!(leader.hear("a", twin), None);
-    assert_eq!(leader.hear("a", |_| {}), Some("elsewhere:2222".to_owned()));
+    assert_eq!(leader.receive("a", twin), None);
+    assert_eq!(leader.receive("a", |_| {}), Some("elsewhere:2222".to_owned()));
 
     let mut leader = TestLeader::open();
     leader.scenario.state.wait_ttl_ms = 30_000;
     leader.advance(30_399);
-    assert_eq!(leader.hear("a", twin), Some("a:2222".to_owned()));
+    assert_eq!(leader.receive("a", twin), Some("a:2222".to_owned()));
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn a_new_leader_initially_assumes_that_all_standbys_are_streaming() {
     let mut leader = TestLeader::open();
     leader.advance(60_000);
     for name in ["a", "b", "c"] {
-        leader.hear(name, |report| {
+        leader.receive(name, |report| {
             report.postgres.as_mut().unwrap().streamed_in = None
         });
     }
@@ -514,7 +514,7 @@ fn a_new_leader_initially_assumes_that_all_standbys_are_streaming() {
 #[test]
 fn the_status_names_the_rule_and_why_each_member_is_ineligible() {
     let leader = TestLeader::open();
-    leader.judge();
+    leader.evaluate();
     let standing = leader.reports.standing();
     assert_eq!(standing.rule, "primary-running");
     let reasons: Vec<_> = standing
@@ -569,13 +569,13 @@ fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_promotion() {
 #[test]
 fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_start_of_the_primary() {
     let mut leader = TestLeader::open();
-    leader.hear("a", |report| {
+    leader.receive("a", |report| {
         report.postgres.as_mut().unwrap().state = crate::cluster::PostgresState::Starting;
     });
     leader.advance(5_000);
     let started = leader.scenario.now;
     for _ in 0..2 {
-        leader.hear("a", |_| {});
+        leader.receive("a", |_| {});
         leader.advance(200);
     }
     let scenario = &leader.scenario;
@@ -591,8 +591,8 @@ fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
     let mut leader = TestLeader::open();
     let mut stalled_ms = |flushed: u64, after_ms: u64| {
         leader.advance(after_ms);
-        leader.hear("b", |_| {});
-        leader.hear("a", |report| {
+        leader.receive("b", |_| {});
+        leader.receive("a", |report| {
             report.postgres.as_mut().unwrap().senders = vec![crate::cluster::Sender {
                 name: "b".to_owned(),
                 streaming: true,

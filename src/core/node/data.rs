@@ -17,7 +17,7 @@ pub(super) struct DataCopy {
     /// The epoch in which it was restored from the repository, until it streams. Such data lies on the cluster's history.
     pub(super) catches_up_in: Option<Epoch>,
     /// Whether it was rewound after a restore, and has not streamed since. It begins with WAL that only the archive has.
-    pub(super) is_rewound: bool,
+    pub(super) is_rewound_after_restore: bool,
     /// How often a standby was started on it.
     pub(super) starts: u32,
 }
@@ -25,7 +25,7 @@ pub(super) struct DataCopy {
 impl DataCopy {
     /// Whether it has never streamed, and must first replay the archive.
     pub(super) fn needs_archive(&self) -> bool {
-        self.catches_up_in.is_some() || self.is_rewound
+        self.catches_up_in.is_some() || self.is_rewound_after_restore
     }
 
     /// Whether it keeps failing on its way through the archive. PostgreSQL cannot replay a restore's change of timeline in hot
@@ -37,7 +37,7 @@ impl DataCopy {
     /// Records that it streams from the primary.
     pub(super) fn streams(&mut self) {
         self.catches_up_in = None;
-        self.is_rewound = false;
+        self.is_rewound_after_restore = false;
     }
 }
 

@@ -240,6 +240,7 @@ impl Core {
         // The probe must see the new role now, not after its interval: clients wait for it.
         self.actions.push(Action::Probe);
         if matches!(operation, Operation::Promote { .. }) {
+            // Log monitors that were written for Patroni match this line.
             self.actions
                 .info("promoted self to leader by acquiring session lock");
         }
@@ -308,7 +309,7 @@ impl Core {
                 }
             }
             Operation::Rewind { .. } | Operation::Clone { .. } => {
-                self.copy.is_rewound = matches!(operation, Operation::Rewind { .. })
+                self.copy.is_rewound_after_restore = matches!(operation, Operation::Rewind { .. })
                     && self
                         .data
                         .timeline

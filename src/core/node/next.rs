@@ -455,7 +455,7 @@ impl Core {
     /// Serves until the cutover is prepared, then stops for it.
     fn cut_over(&self, observed: &Observation, epoch: Epoch) -> Vec<Step> {
         let wanted = self.configuration(observed, None);
-        let cutover = match observed.state.cutover() {
+        let cutover = match observed.state.upgrade_in_cutover() {
             Some(upgrade) => Cutover::Upgrade(VersionChange {
                 epoch,
                 upgrade: Box::new(upgrade.clone()),
@@ -675,7 +675,7 @@ impl Core {
             )));
         }
         let Some(primary) = observed.primary_endpoint(false) else {
-            return self.restore_data(observed, methods.unwrap_or_default(), why);
+            return self.clone_without_primary(observed, methods.unwrap_or_default(), why);
         };
         let sources = if asked.from_leader || observed.is_standby_leader() {
             vec![primary]
@@ -719,7 +719,7 @@ impl Core {
     }
 
     /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
-    fn restore_data(&self, observed: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
+    fn clone_without_primary(&self, observed: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
         let expects_no_primary = self.primary.is_gone(observed.now) || observed.follows_archive();
         let is_due = self.data.data == Data::Absent && expects_no_primary && observed.restores_alone();
         let from = Source {

@@ -293,7 +293,7 @@ pub enum Operation {
     },
     /// Restart a standby whose replay is paused because a setting is lower than the primary's.
     RestartForParameters(DesiredConfig),
-    /// Write a checkpoint before the primary of this epoch is stopped.
+    /// Prepare the stop of the primary of this epoch while it serves: a checkpoint, and whatever else a cutover needs.
     Prepare {
         /// The epoch.
         epoch: Epoch,

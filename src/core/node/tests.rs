@@ -2,7 +2,7 @@
 //!
 //! A script describes the cluster in the syntax of `decide/script.rs`, and this node's machine with `server`, `lease`, `data`
 //! and `group`. `step` has the core take a step; the lines that begin with `|` are the recorded actions. Operations end with
-//! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test node::core` records them; review the diff.
+//! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review the diff.
 
 use super::*;
 use crate::cluster::{

@@ -71,7 +71,7 @@ impl WalWatch {
                 .lsn;
             let postgres = primary.report.postgres.as_ref()?;
             let last = primary.report.sent_at;
-            let counts = view::serves(&primary.report, epoch) && observed.state.is_confirmed();
+            let counts = view::runs_as_primary(&primary.report, epoch) && observed.state.is_confirmed();
             (counts && postgres.said_ms <= SAMPLE_MS && postgres.location? < own).then_some(())?;
             let before = before.filter(|before| before.own == own && before.last <= last);
             Some(Ahead {

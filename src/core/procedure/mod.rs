@@ -1,12 +1,12 @@
 //! Cluster-wide procedures: each is one replicated state machine in one folder (`docs/design.md`, section 8).
 //!
 //! ```text
-//!   request --> overlap::admit, start --> Act::Procedure --> Raft log --> State::procedures --> duty --> node::core
+//!   request --> overlap::admit, start --> Act::Procedure --> Raft log --> State::procedures --> duty --> core::node
 //!                                              ^                               |                            |
 //!                                              '------- plan: advance <--------+------ Report::procedures <-'
 //! ```
 //!
-//! Every folder has the same pure functions, which this file dispatches with a `match`:
+//! Every folder has these pure functions. Requests reach `start` from the daemon's `leader::requests`; this file dispatches the others.
 //!
 //! | function | decides |
 //! |---|---|
@@ -15,7 +15,8 @@
 //! | `advance` | the next phase or the outcome, from reports that are newer than the phase; also the reaction to a failover |
 //! | `expire` | what happens when the deadline of a phase has passed |
 //! | `cancel` | what an operator's cancellation does |
-//! | `duty` | what one node has to do |
+//!
+//! What one node has to do is decided by `rolling_restart::duty`, `upgrade::duty` and, for backups and restores, `backup::duty`.
 //!
 //! The Raft leader advances a procedure only when no rule of `decide::rules` proposes anything, so a failover never waits for one. A
 //! new leader continues from the record; no state of a procedure lives in the command line.

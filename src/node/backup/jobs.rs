@@ -10,7 +10,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::health::size;
 use matriarch_core::procedure::backup::catalog::Catalog;
-use matriarch_core::procedure::backup::duty::{CopyOrder, Job};
+use matriarch_core::procedure::backup::duty::{CopySpec, Job};
 use matriarch_core::procedure::backup::schedule::retention;
 use matriarch_postgres::{BackupCopy, CopyDir, Repository, Stanza};
 use matriarch_watch::Latest;
@@ -178,7 +178,7 @@ async fn attempt(
 async fn restore(
     repository: &Repository,
     copy: &BackupCopy,
-    spec: &CopyOrder,
+    spec: &CopySpec,
     input: &Input,
     progress: &Progress,
 ) -> Result<(), Failure> {
@@ -244,7 +244,7 @@ async fn restore(
 async fn restore_files(
     repository: &Repository,
     copy: &BackupCopy,
-    spec: &mut CopyOrder,
+    spec: &mut CopySpec,
     input: &Input,
     step: impl Fn(&str),
 ) -> Result<(String, Lsn, Failure), Failure> {

@@ -255,7 +255,7 @@ impl Input {
             )
         });
         let is_upgrade = match (
-            stanza::judge(
+            stanza::evaluate(
                 &name,
                 summary,
                 state,

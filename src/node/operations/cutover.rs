@@ -50,7 +50,7 @@ pub(super) async fn commit(
                 })
             }
         };
-        ops.target.ask(request).await
+        ops.target.ask_leader(request).await
     };
     let outcome = work.await;
     if let Err(why) = &outcome {
@@ -82,7 +82,7 @@ async fn abandon(ops: &PostgresOps, cutover: &Cutover, why: &Failure) {
             ClusterRequest::Upgrade(UpgradeRequest::Abandon(change.epoch, why.to_string()))
         }
     };
-    if let Err(why) = ops.target.ask(request).await {
+    if let Err(why) = ops.target.ask_leader(request).await {
         tracing::debug!("could not record the failure of the cutover: {why}");
     }
 }

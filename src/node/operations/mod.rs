@@ -1,6 +1,6 @@
 //! The operations on PostgreSQL: sequences of steps, each with its deadline and its clean-up.
 //!
-//! `core/next.rs` decides when one begins, `core/begin.rs` what the ledger records meanwhile, and `core/finish.rs` what follows
+//! `core/node/next.rs` decides when one begins, `core/node/begin.rs` what the ledger records meanwhile, and `core/node/finish.rs` what follows
 //! from its result. An operation is aborted by dropping it; its child processes end with it.
 //!
 //! | file | what | if it is interrupted |
@@ -13,14 +13,14 @@
 //! | [`cutover`] | the primary stops for the data of a restore or an upgrade | the primary starts again |
 //! | [`upgrade`] | the target instance of a major upgrade, and the cutover | incomplete data has no record, and is replaced; the primary starts again |
 //! | [`restore`] | the cutover of a restore | the primary starts again; a move of data is repeated |
-//! | [`copy`] | replace the data by a base backup | the ledger records it; the old data is kept until the copy is complete |
+//! | [`clone`] | replace the data by a base backup | the ledger records it; the old data is kept until the copy is complete |
 //! | [`rewind`] | pg_rewind | the ledger records it, and a copy replaces the data |
 //! | [`permanent_slots`] | keep permanent replication slots on a standby | it is done again |
 //! | [`unblock`] | end conflicting queries and a stuck WAL receiver on a standby | it is done again |
 //! | [`upkeep`] | checkpoints, replication slots, the proof of synchronous standbys, inspections | it is done again |
 
 mod bootstrap;
-mod copy;
+mod clone;
 mod cutover;
 pub(super) mod demote;
 mod follow;
@@ -38,7 +38,7 @@ use super::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Fork, Lsn, MemberName, Timeline, transient};
 use matriarch_core::decide::fragment;
-use matriarch_core::node::{LeaderAnswer, Operation, OperationResult, Stop};
+use matriarch_core::node::{Before, LeaderAnswer, Operation, OperationResult, Stop};
 use matriarch_postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_watch::{Awaited, Latest};
 use start_deadline::StartDeadline;
@@ -181,6 +181,13 @@ async fn perform(
             stranded,
         } => permanent_slots::copy(&ops, &wanted, missing, stranded).await?,
         Operation::Prove { proof, .. } => to_result(ops.session.prove(&proof).await),
+        Operation::Prepare {
+            before: Before::Cutover(cutover),
+            ..
+        } => {
+            Box::pin(cutover::prepare(&ops, &cutover)).await?;
+            OperationResult::Succeeded
+        }
         Operation::Prepare { before, .. } => to_result(upkeep::prepare(&ops, before).await),
         Operation::Fence(_) => to_result(demote::fence(&ops).await),
         Operation::Stop(stop) => to_result(match stop {
@@ -203,7 +210,7 @@ async fn perform(
         Operation::Target(work) => OperationResult::Target(upgrade::run(&ops, *work).await?),
         Operation::Clone { from, history, .. } => {
             rewind::keep_discarded_wal(&ops, &history).await;
-            keeping_node_files(&ops, Box::pin(copy::copy(&ops, &from, progress))).await?
+            keeping_node_files(&ops, Box::pin(clone::clone(&ops, &from, progress))).await?
         }
         Operation::Rewind { from, history, .. } => {
             Box::pin(upgrade::cleanup::before_rewind(&ops)).await?;
@@ -290,7 +297,7 @@ async fn until(
     loop {
         let guard = watch.latest_and_update();
         let Some(postmaster) = guard.postmaster else {
-            let port_check = tokio::task::spawn_blocking(move || server.in_the_way());
+            let port_check = tokio::task::spawn_blocking(move || server.address_conflict());
             if let Ok(Some(why)) = port_check.await {
                 return Err(Failure::Transient(why));
             }

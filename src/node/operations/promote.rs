@@ -170,7 +170,7 @@ async fn await_promotion(
 /// stream, but too late for this.
 async fn remove_incomplete_wal(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
     let wal = ops.postgres.wal();
-    let incomplete = super::blocking(move || wal.half_segments()).await?;
+    let incomplete = super::blocking(move || wal.incomplete_segments()).await?;
     if incomplete.is_empty() {
         return Ok(());
     }
@@ -180,5 +180,5 @@ async fn remove_incomplete_wal(ops: &PostgresOps, wanted: &DesiredConfig) -> Res
     };
     ops.configure_verified(&disconnected).await?;
     await_receiver_exit(ops, clock::now().plus(STREAM_END_MS)).await?;
-    ops.remove_half_segments().await
+    ops.remove_incomplete_segments().await
 }

@@ -1,7 +1,8 @@
 //! Starts again what was stopped: a primary in its next epoch, or a standby whose settings need it.
 //!
-//! A primary starts when the leader has granted a new epoch for the same data (`Origin::Restart`), after a crash or for an
-//! operator. The signal file that makes every other start of this directory a standby is absent only during this start: an
+//! A primary starts when the leader has granted a new epoch with `Origin::Restart`: after a crash, for an operator, or on the
+//! data that a cutover has installed.
+//! The signal file that makes every other start of this directory a standby is absent only during this start: an
 //! interruption leaves a server that comes up as a standby.
 
 use super::start_deadline::StartDeadline;

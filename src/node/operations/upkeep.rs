@@ -1,6 +1,6 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
-use super::{cutover, fork_of, permanent_slots, upgrade};
+use super::{fork_of, permanent_slots, upgrade};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::volumes::Volumes;
 use matriarch_base::clock;
@@ -210,9 +210,6 @@ pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Res
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
 /// standby that is just reconnecting would miss the end of the WAL.
 pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
-    if let Before::Cutover(cutover) = &before {
-        return Box::pin(cutover::prepare(ops, cutover)).await;
-    }
     let is_switchover = matches!(before, Before::Switchover(..));
     if is_switchover && ops.settings.config.proxy.is_some() {
         tokio::time::sleep(PROXY_LEAD).await;

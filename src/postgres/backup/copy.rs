@@ -14,7 +14,7 @@ use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestorePlan, RestoredCopy, Revision,
     permanent, transient,
 };
-use matriarch_core::procedure::backup::duty::CopyOrder;
+use matriarch_core::procedure::backup::duty::CopySpec;
 use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -180,7 +180,7 @@ impl BackupCopy {
     /// Configures the recovery of its files. `parameters` are the cluster's.
     pub async fn configure(
         &self,
-        spec: &CopyOrder,
+        spec: &CopySpec,
         parameters: &BTreeMap<String, String>,
     ) -> Result<(), Failure> {
         let plan = &spec.plan;
@@ -309,7 +309,7 @@ impl BackupCopy {
     ///
     /// # Errors
     /// It is not on the reserved timeline.
-    pub async fn settle(&self, spec: &CopyOrder) -> Result<Fork, Failure> {
+    pub async fn settle(&self, spec: &CopySpec) -> Result<Fork, Failure> {
         let read = |dir: &CopyDir| {
             let timeline = control::read(dir.postgres.binaries(), &dir.data())?.timeline;
             dir.postgres

@@ -37,7 +37,10 @@ pub struct Refused {
 
 impl StartCheck {
     /// The parameters that this version of PostgreSQL rejects, sorted by name.
-    pub async fn vet(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Refused>, PostgresError> {
+    pub async fn validate(
+        &self,
+        parameters: &BTreeMap<String, String>,
+    ) -> Result<Vec<Refused>, PostgresError> {
         let mut left = parameters.clone();
         left.retain(|name, _| syntax::is_name(name));
         let invalid_names = parameters.keys().filter(|name| !left.contains_key(*name));

@@ -23,6 +23,8 @@ impl Postgres {
     /// Runs pg_rewind against a primary. Meanwhile the data is in `<data_dir>.rewinding`, so that no server can start after
     /// an interruption; after a failure that changed nothing, the directory is renamed back. Data that could never
     /// become consistent for lack of WAL is a failure too.
+    ///
+    /// It works in place if the directory cannot be renamed, or if pgBackRest or a separate configuration directory refers to its name.
     pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
         self.blocking(Self::prepare_side_dirs).await?;
         // Before pg_rewind replaces the configuration with the primary's.

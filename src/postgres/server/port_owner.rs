@@ -10,7 +10,7 @@ const LISTENS: &str = "0A";
 
 impl Postmaster {
     /// Names the process that prevents this server from listening and adds a hint.
-    pub fn in_the_way(&self) -> Option<String> {
+    pub fn address_conflict(&self) -> Option<String> {
         let setup = self.postgres.setup();
         let socket_dir = setup.unix_socket_dir.as_deref();
         taken(&setup.listen_addresses, setup.port, socket_dir, &setup.data_dir)

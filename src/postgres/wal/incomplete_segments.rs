@@ -27,7 +27,7 @@ const CHUNK: usize = 1 << 18;
 impl Wal {
     /// The segments that hold only a part of their parent's data; blocking. While a WAL receiver runs, it may be filling one
     /// of them.
-    pub fn half_segments(&self) -> Result<Vec<PathBuf>, PostgresError> {
+    pub fn incomplete_segments(&self) -> Result<Vec<PathBuf>, PostgresError> {
         let names = files::names(&self.dir())?.unwrap_or_default();
         let mut histories = BTreeMap::new();
         let mut half = Vec::new();
@@ -52,8 +52,8 @@ impl Wal {
     }
 
     /// Removes the incomplete segments. Call it only while no WAL receiver runs.
-    pub fn remove_half_segments(&self) -> Result<(), PostgresError> {
-        let half = self.half_segments()?;
+    pub fn remove_incomplete_segments(&self) -> Result<(), PostgresError> {
+        let half = self.incomplete_segments()?;
         for path in &half {
             tracing::warn!(
                 "removing incomplete WAL segment {}: it contains only part of the same segment of the \

@@ -315,7 +315,7 @@ async fn parameters_are_validated_by_the_server_binary() {
         ("my_extension.setting", "it's"),
         ("restore_command", "cp /a/%f %p"),
     ];
-    assert_eq!(postgres.start_check().vet(&given(&good)).await.unwrap(), []);
+    assert_eq!(postgres.start_check().validate(&given(&good)).await.unwrap(), []);
     let bad = [
         ("a b", "1"),
         ("autovacuum", "maybe"),
@@ -327,7 +327,7 @@ async fn parameters_are_validated_by_the_server_binary() {
     ];
     let refused = postgres
         .start_check()
-        .vet(&given(&[&good[2..], &bad[..]].concat()))
+        .validate(&given(&[&good[2..], &bad[..]].concat()))
         .await
         .unwrap();
     let names: Vec<&str> = refused.iter().map(|one| one.name.as_str()).collect();

@@ -71,9 +71,9 @@ fn has_logged(server: &Server, words: &str) -> bool {
 async fn a_standby_is_promoted_after_its_incomplete_segment_is_removed() {
     let site = Site::new();
     let (_, standby, half) = caught(&site).await;
-    assert_eq!(standby.postgres.wal().half_segments().unwrap(), [half]);
-    standby.postgres.wal().remove_half_segments().unwrap();
-    assert!(standby.postgres.wal().half_segments().unwrap().is_empty());
+    assert_eq!(standby.postgres.wal().incomplete_segments().unwrap(), [half]);
+    standby.postgres.wal().remove_incomplete_segments().unwrap();
+    assert!(standby.postgres.wal().incomplete_segments().unwrap().is_empty());
     standby
         .postgres
         .wal()
@@ -105,8 +105,8 @@ async fn postgresql_cannot_promote_or_start_with_an_incomplete_segment() {
     standby.spawn();
     standby.ended("its start fails").await;
     assert!(has_logged(&standby, "according to history file"));
-    assert_eq!(standby.postgres.wal().half_segments().unwrap(), [half]);
-    standby.postgres.wal().remove_half_segments().unwrap();
+    assert_eq!(standby.postgres.wal().incomplete_segments().unwrap(), [half]);
+    standby.postgres.wal().remove_incomplete_segments().unwrap();
     standby.start().await;
     let all = "SELECT count(*) FROM t";
     until("it has everything again", 20, async || {

@@ -1,4 +1,4 @@
-//! What one node does for the running backups and restores. `node::backup` carries out the jobs, and `node::core` the moves of data.
+//! What one node does for the running backups and restores. `node::backup` carries out the jobs, and `core::node` the moves of data.
 
 use crate::cluster::RestorePhase::{Archive, CleanUp, Cutover, Exchange, Prepare, Ready, Seal, Serving};
 use crate::cluster::{
@@ -17,9 +17,9 @@ pub enum Job {
     /// As the primary of this epoch, write a restore point and archive it. Then check that the repository leads to this plan's target.
     Archive(Epoch, Option<(RestorePlan, Timeline)>),
     /// Restore and recover a copy; then check it, or keep it running.
-    Copy(CopyOrder),
+    Copy(CopySpec),
     /// Shut the copy down for its cutover, and make room for the member's own data under this name.
-    Seal(CopyOrder, CopyId),
+    Seal(CopySpec, CopyId),
     /// Remove the copies.
     CleanUp,
     /// Nothing; the phase is complete.
@@ -28,7 +28,7 @@ pub enum Job {
 
 /// The copy to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopyOrder {
+pub struct CopySpec {
     /// Its directory.
     pub id: CopyId,
     /// Its target.
@@ -86,7 +86,7 @@ pub fn job(state: &State, procedure: &Procedure, me: &MemberName, serves: bool) 
         .as_ref()
         .filter(|replaced| replaced.member == *me);
     let copy_spec = || {
-        Some(CopyOrder {
+        Some(CopySpec {
             id,
             plan: restore.plan.clone(),
             attempt: restore.attempt?,

@@ -18,7 +18,7 @@ pub enum Verdict {
 ///
 /// # Errors
 /// It is another cluster's, or its storage is probably not mounted or not shared.
-pub fn judge(
+pub fn evaluate(
     name: &str,
     found: Option<(u64, Option<u64>)>,
     state: &State,

@@ -2,7 +2,7 @@
 
 use super::catalog::{BackupInfo, Catalog};
 use super::schedule::{Situation, due, retention};
-use super::stanza::judge;
+use super::stanza::evaluate;
 use crate::cluster::{
     BackupRequest, Lsn, RecoveryTarget, RepositoryStatus, State, TestedBackup, Timeline, WalFile,
 };
@@ -206,12 +206,16 @@ fn a_stanza_is_used_only_if_it_is_this_clusters_and_the_same_on_every_node() {
         last: Some(("aF".to_owned(), 5)),
         ..RepositoryStatus::default()
     };
-    let verdict =
-        |state: &State, found, primary: Option<_>| match judge("r", found, state, primary.is_none(), primary)
-        {
-            Ok(verdict) => format!("{verdict:?}"),
-            Err(why) => why.to_string(),
-        };
+    let verdict = |state: &State, found, primary: Option<_>| match evaluate(
+        "r",
+        found,
+        state,
+        primary.is_none(),
+        primary,
+    ) {
+        Ok(verdict) => format!("{verdict:?}"),
+        Err(why) => why.to_string(),
+    };
     assert_eq!(verdict(&state, None, None), "Create");
     assert_eq!(verdict(&state, Some((6, None)), None), "Upgrade");
     assert_eq!(verdict(&state, Some((7, Some(5))), Some(&primary)), "Use");

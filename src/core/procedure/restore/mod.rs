@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A copy that goes into production must be on a timeline above every other one. After a promotion it is not, and is made again. A
-//! test and a side copy are not affected by a failover. What each node does is decided in [`super::backup::duty`].
+//! test and a side copy are not affected by a failover. What each node does is decided in [`super::backup::duty`]. In the phase
+//! `exchange`, that is `Duty::MoveData`; `Duty::Exchange` belongs to upgrades.
 
 pub mod find;
 

@@ -86,7 +86,7 @@ pub fn request(view: &View<'_>, request: &UpgradeRequest) -> Result<Proposal, Re
     let (procedure, upgrade) = running(state).ok_or_else(|| refusal!("no upgrade is in progress"))?;
     // A late message must not change the targets that a cutover relies on. In place, they are made during the cutover.
     let takes_targets = if upgrade.is_in_place() {
-        state.cutover().is_some()
+        state.upgrade_in_cutover().is_some()
     } else {
         matches!(upgrade.phase, Prepare | Ready | Exchange)
     };
@@ -115,7 +115,7 @@ pub fn request(view: &View<'_>, request: &UpgradeRequest) -> Result<Proposal, Re
             Step::Continue(Work::Upgrade(next), None)
         }
         UpgradeRequest::Complete { epoch, standbys }
-            if state.cutover().is_some() && *epoch == state.epoch =>
+            if state.upgrade_in_cutover().is_some() && *epoch == state.epoch =>
         {
             complete(upgrade, *standbys, view)?
         }

@@ -58,7 +58,7 @@ impl Target {
         let mut state = self.handle.requests()?.state();
         let is_current = |state: &State| {
             state
-                .cutover()
+                .upgrade_in_cutover()
                 .is_some_and(|now| now.generation == self.upgrade.generation)
         };
         let work = async {

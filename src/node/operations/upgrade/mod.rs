@@ -1,4 +1,4 @@
-//! Carries out a node's part in a major upgrade. `procedure::upgrade::duty` decides what is done, and `node::core` when.
+//! Carries out a node's part in a major upgrade. `procedure::upgrade::duty` decides what is done, and `core::node` when.
 //!
 //! | file | what |
 //! |---|---|
@@ -153,11 +153,11 @@ impl TargetHandle {
 
     /// Has the Raft leader record a step.
     async fn record_step(&self, step: UpgradeRequest) -> Result<(), Failure> {
-        self.ask(ClusterRequest::Upgrade(step)).await
+        self.ask_leader(ClusterRequest::Upgrade(step)).await
     }
 
     /// Has the Raft leader record a step of any procedure.
-    pub(super) async fn ask(&self, step: ClusterRequest) -> Result<(), Failure> {
+    pub(super) async fn ask_leader(&self, step: ClusterRequest) -> Result<(), Failure> {
         let result = self.requests()?.ask(step).await;
         match result.status {
             ResultCode::Accepted => Ok(()),

@@ -17,7 +17,7 @@ const REPOSITORY: &str = "repository";
 type Method = (String, Option<CopyCommand>);
 
 /// Copies the data.
-pub(super) async fn copy(
+pub(super) async fn clone(
     ops: &PostgresOps,
     from: &Source,
     progress: watch::Sender<Option<String>>,
