@@ -101,6 +101,11 @@ impl Group {
         self.node.settings.round_trip_limit_ms()
     }
 
+    /// Returns how long it may take to replace a lost leader if the first two votes are split, in milliseconds.
+    pub fn election_limit_ms(&self) -> u64 {
+        4 * self.node.settings.election_max_ms
+    }
+
     /// Returns the estimated round trip to the most distant member; zero until one was measured.
     pub fn longest_round_trip(&self) -> Duration {
         self.node.pools.round_trips().longest()

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long to look for a leader.
+/// How long to look for a leader, unless elections are configured to take longer.
 const FIND_LEADER_MS: u64 = 5_000;
 /// How long the nodes may take to join a newly created Raft group before the operator is told which ones are missing.
 const CREATE_GROUP_MS: u64 = 15_000;
@@ -140,7 +140,7 @@ impl ClusterRequests {
     }
 
     async fn send_to_leader(&self, request: &ClusterRequest) -> RequestResult {
-        let until = clock::now().plus(FIND_LEADER_MS);
+        let until = clock::now().plus(FIND_LEADER_MS.max(self.group.election_limit_ms()));
         loop {
             if let Some(done) = self.try_once(request).await {
                 return done;
