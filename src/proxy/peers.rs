@@ -99,12 +99,13 @@ async fn ask(peer: &str, options: &ProxyOptions) -> io::Result<PeerStatus> {
     Channel::new(stream).receive().await
 }
 
-/// Combines the answers: the newest epoch, preferably from a proxy whose daemon responds, and the longest lease of that epoch.
+/// Combines the answers: the newest epoch, preferably from a proxy that is not cut off and whose daemon responds, and
+/// the longest lease of that epoch.
 fn merge(known: &Routes, statuses: Vec<PeerStatus>, asked_at: Moment) -> Option<(Routes, Lease)> {
     let newest = statuses
         .iter()
         .filter(|status| status.routes.epoch >= known.epoch)
-        .max_by_key(|status| (status.routes.epoch, status.fresh))?;
+        .max_by_key(|status| (status.routes.epoch, !status.routes.is_isolated, status.fresh))?;
     let epoch = newest.routes.epoch;
     let same = statuses.iter().filter(|status| status.routes.epoch == epoch);
     let left_ms = same.map(|status| status.left_ms).max().unwrap_or_default();
@@ -182,6 +183,18 @@ mod tests {
         // A proxy without a daemon knows no better whose gate is open.
         let (found, lease) = merge(&known, vec![status(2, 2, 500, false)], Moment(0)).unwrap();
         assert_eq!((found.rw, lease.until), (Some(at(1)), Moment(500)));
+    }
+
+    #[test]
+    fn one_proxy_that_is_cut_off_does_not_close_the_route_to_the_primary() {
+        let mut isolated = status(2, 1, 0, true);
+        isolated.routes = Routes {
+            is_isolated: true,
+            ..routes(2, None)
+        };
+        let known = routes(2, Some(1));
+        let (found, _) = merge(&known, vec![status(2, 1, 500, false), isolated], Moment(0)).unwrap();
+        assert_eq!(found, known);
     }
 
     #[test]

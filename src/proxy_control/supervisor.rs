@@ -264,6 +264,8 @@ impl ProxySupervisor {
         if sent.lease != Some(lease) {
             sent.lease = Some(lease);
             requests.push(Request::Lease(lease));
+            // If this lease is late, the proxy may have taken other routes from its peers.
+            sent.routes = None;
         }
         let mut routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
         if sent.isolation.observe(&facts) {
