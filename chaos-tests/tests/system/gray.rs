@@ -138,6 +138,35 @@ fn an_unreachable_virtual_ip_is_still_reported_after_the_standbys_have_restarted
     );
 }
 
+#[test]
+fn a_blocked_raft_port_is_reported_and_ends_the_failure_tolerance() {
+    in_testbed(
+        Options::long_lease(),
+        "a one-way link",
+        Some(Tool::Nft),
+        async |testbed| {
+            testbed.start().await.unwrap();
+            let cluster = &testbed.cluster;
+            let (primary, leader) = cluster.await_separate_raft_leader(HEALTH_S).await;
+            let third = 3 - primary - leader;
+            let responses = [primary, leader].map(|to| Direction {
+                source_port: Some(cluster.nodes[third].peer_addr().1),
+                ..Direction::one(Port::Node(third), Port::Node(to))
+            });
+            testbed.network.cut("blocked", &responses).unwrap();
+            let is_reported = async || {
+                let all = cluster.nodes[primary].rest.conditions().await.unwrap_or_default();
+                [Code::RaftLinkDown, Code::NoFailureTolerance]
+                    .iter()
+                    .all(|code| all.iter().any(|it| it.code == *code))
+            };
+            cluster
+                .until("the report of the link", HEALTH_S, is_reported)
+                .await;
+        },
+    );
+}
+
 /// The standby gives up its connection long before the primary would, and needs the slot of that connection.
 #[test]
 fn a_wal_sender_with_a_dead_connection_releases_its_slot() {

@@ -103,6 +103,7 @@ codes! {
     PgbouncerDown "pgbouncer-down" Writes Warning "run `systemctl status pgbouncer` and `matriarch check` there, and check notify.pgbouncer";
     PgbouncerWaiting "pgbouncer-waiting" Writes Warning "end long transactions or raise default_pool_size; if PgBouncer was paused manually, run RESUME on its console";
     MemberUnreachable "member-unreachable" Failover Warning "start it; if its machine is lost permanently, replace it";
+    RaftLinkDown "raft-link-down" Failover Warning "check the firewalls and the network between these members";
     PostgresDown "postgres-down" Failover Warning "check the member's log";
     NotPromotable "not-promotable" Failover Warning "run `matriarch explain`";
     NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";

@@ -131,6 +131,13 @@ impl Report {
             .is_some_and(|tests| !tests.unproven.contains(&test))
     }
 
+    /// Whether this voter has answered none of the member's last `count` reports in time, of at most 32.
+    pub fn is_unanswered_by(&self, voter: u64, count: u32) -> bool {
+        self.late_responses
+            .get(&voter)
+            .is_some_and(|bits| bits.trailing_ones() >= count)
+    }
+
     /// The rule for every role: the test among `tests` that it has failed for `ms` while one of the `others` has passed it.
     pub fn gives_way<'a>(
         &self,

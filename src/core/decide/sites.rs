@@ -144,7 +144,14 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
         .filter(|id| *id != leader && of(*id).is_some_and(can_vote));
     // No lease is renewed during an election that cannot end.
     (2 * others.clone().count() > voters.len()).then_some(())?;
-    let able = others.filter(|id| of(*id).is_some_and(|report| report.passes(Test::RaftDisk)));
+    // It skips the pre-vote, so a voter that can only receive would depose one leader after the other.
+    let can_win = |report: &Report| {
+        let reached = others
+            .clone()
+            .filter(|id| !report.is_unanswered_by(*id, RECENT.count_ones()));
+        report.passes(Test::RaftDisk) && 2 * reached.count() > voters.len()
+    };
+    let able = others.clone().filter(|id| of(*id).is_some_and(can_win));
     // The primary's own node is never late, even if its link is the bad one.
     let best = able.min_by_key(|id| (*id == holder, late(primary, *id), *id))?;
     let is_urgent = late_bits(primary, leader) & RECENT == RECENT && late_bits(primary, best) & RECENT == 0;

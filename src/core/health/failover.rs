@@ -25,6 +25,21 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         };
         found.push(Condition::new(Code::MemberUnreachable, text).on(name));
     }
+    let voters = evidence
+        .reports
+        .values()
+        .filter(|report| facts.raft.voter_ids.contains(&report.info.raft_id));
+    for voter in voters {
+        let cut_off = evidence.reports.values().filter(|from| is_link_down(from, voter));
+        let names = list(cut_off.map(|report| report.member()));
+        if !names.is_empty() {
+            let text = format!(
+                "it is running, but its Raft port {} cannot be reached from {names}",
+                voter.info.raft_addr
+            );
+            found.push(Condition::new(Code::RaftLinkDown, text).on(voter.member()));
+        }
+    }
     if state.pause.is_on() {
         found.push(Condition::new(
             Code::Paused,
@@ -103,7 +118,24 @@ pub(super) fn outage(evidence: &Evidence<'_>, lost: &[&MemberName]) -> Option<St
     if 2 * evidence.reports.values().filter(votes).count() <= facts.raft.voter_ids.len() {
         return Some("the remaining voters would not be a majority".to_owned());
     }
+    let voters = evidence.reports.values().filter(votes);
+    let can_lead = |leader: &&Report| {
+        let linked = voters
+            .clone()
+            .filter(|other| !is_link_down(leader, other) && !is_link_down(other, leader));
+        2 * linked.count() > facts.raft.voter_ids.len()
+    };
+    if !voters.clone().any(can_lead) {
+        return Some("the remaining voters cannot reach each other".to_owned());
+    }
     outage_without(lost, &facts.state, &facts.settings, &evidence.reports)
+}
+
+/// Whether a member has had no response at all from this voter's peer port for several seconds.
+fn is_link_down(from: &Report, to: &Report) -> bool {
+    const REPORTS: u32 = 24;
+    let voter = to.info.raft_id;
+    from.is_unanswered_by(voter, REPORTS) && !from.monitoring.round_trips_ms.contains_key(&voter)
 }
 
 pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
