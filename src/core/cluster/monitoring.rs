@@ -1,4 +1,4 @@
-//! What a member reports for the health model. Apart from the collations and the round trips, no failover depends on it.
+//! What a member reports for the health model. Apart from the collations, the round trips and the virtual IP, no failover depends on it.
 
 use super::backup::RepositoryStatus;
 use super::condition::Condition;
@@ -76,7 +76,7 @@ pub struct Measurements {
     pub installed_majors: Option<Vec<u32>>,
     /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.
     pub networks: Option<Vec<String>>,
-    /// The member that has the virtual IP, if this node has repeatedly failed to reach that address although it once could.
+    /// The other member that has or last had the virtual IP, if this node has repeatedly failed to reach that address although it once could.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_unreachable_on: Option<MemberName>,
     /// The data directories that it keeps besides its own.

@@ -97,20 +97,29 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
         .and_then(|received| received.report.postgres.as_ref());
     // Only a preference: roles are replicated, so usually all members are locked out, and one must become primary.
     let locked_out = postgres.is_some_and(|postgres| postgres.locked_out);
-    let is_impaired = view.fresh(name).is_some_and(|received| {
-        received
-            .report
-            .failure(&[Test::Login, Test::ClientLink], FAILED_MS)
-            .is_some()
-    });
     let replayed = postgres.and_then(|postgres| postgres.replayed);
     (
         Reverse(end),
-        (is_impaired, locked_out),
+        (is_doubtful(view, name), locked_out),
         preference(view, name),
         Reverse(replayed),
         name.clone(),
     )
+}
+
+/// Whether clients might not reach this member as primary. If it cannot reach the virtual IP, its own link may be the cause.
+pub(super) fn is_doubtful(view: &View<'_>, name: &MemberName) -> bool {
+    view.fresh(name).is_some_and(|ReceivedReport { report, .. }| {
+        let takes_vip = report
+            .self_tests
+            .as_ref()
+            .is_some_and(|tests| tests.has_primary_vip);
+        let measured = report.monitoring.measurements.as_ref();
+        report
+            .failure(&[Test::Login, Test::ClientLink], FAILED_MS)
+            .is_some()
+            || takes_vip && measured.is_some_and(|all| all.vip_unreachable_on.is_some())
+    })
 }
 
 /// Orders members whose WAL is equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.

@@ -11,7 +11,7 @@
 //! **Safety.** Nothing here changes the primary. An overruled primary only gets no further lease, and may be fenced; neither is ever
 //! unsafe.
 
-use super::candidate::{candidates, rank};
+use super::candidate::{candidates, is_doubtful, rank};
 use super::fence;
 use super::rules::{Verdict, propose};
 use super::switchover;
@@ -187,7 +187,9 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         return reports
             .map(|received| &received.report)
             .filter(is_sound)
-            .find(is_ready)
+            .filter(is_ready)
+            // After a switchover, every candidate has all WAL.
+            .min_by_key(|report| test == Test::ClientLink && is_doubtful(view, report.member()))
             .ok_or_else(none);
     }
     if !fence::is_provable(view) {

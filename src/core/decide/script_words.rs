@@ -73,6 +73,10 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.monitoring.vip = Some(([10, 0, 0, 9].into(), false));
             report.self_tests.get_or_insert_default().has_primary_vip = value == "primary";
         }
+        "misses-vip" => {
+            let measured = report.monitoring.measurements.get_or_insert_default();
+            std::sync::Arc::make_mut(measured).vip_unreachable_on = Some(value.into());
+        }
         "commits" => report.self_tests.get_or_insert_default().still_commits = value != "no",
         "unproven" => report
             .self_tests

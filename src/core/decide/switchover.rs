@@ -244,9 +244,14 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         epoch.is_none_or(|epoch| received.is_some_and(|received| streams(&received.report, epoch)))
     };
     let Some(to) = to else {
-        // The primary sends the rest of its WAL before it stops, so the site counts more than the position.
+        // The primary sends the rest of its WAL before it stops, so the links and the site count more than the position.
         let mut all = candidates(view);
-        all.sort_by_key(|candidate| !super::sites::is_preferred(view, &candidate.name));
+        all.sort_by_key(|next| {
+            (
+                candidate::is_doubtful(view, &next.name),
+                !super::sites::is_preferred(view, &next.name),
+            )
+        });
         let ready = all
             .into_iter()
             .filter(|candidate| candidate.has_streamed && connected(&candidate.name))

@@ -74,7 +74,7 @@ fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
     };
     let reports = evidence.reports.values().filter(|report| blames(report));
     let observers: Vec<_> = reports.map(|report| report.member()).collect();
-    let is_critical = observers.len() > 1;
+    let is_critical = observers.len() > 1 || observers.len() + 1 == evidence.reports.len();
     (!observers.is_empty()).then(|| {
         let text = format!(
             "its virtual IP {address} can no longer be reached from {}",

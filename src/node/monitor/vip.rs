@@ -1,28 +1,35 @@
 //! Connects to the virtual IP while another member has it.
 //!
-//! A node that has never had a response may have no route to that network, and reports nothing. The first response is therefore recorded
+//! A node that has never had a response on a port may have no access to it, and reports nothing. The first response is therefore recorded
 //! in a file, so that a restart during an outage does not hide it.
 
-use super::{Input, PAUSE_MS};
-use crate::node::periodic::{Change, Check};
-use matriarch_base::durable;
-use matriarch_core::cluster::{Failure, MemberName, transient};
+use super::{Input, PAUSE_MS, SLOW_MS};
+use crate::node::periodic::Check;
+use futures_util::future::join_all;
+use matriarch_base::{clock, durable};
+use matriarch_core::cluster::{Failure, MemberName, Moment, transient};
 use matriarch_core::config::{Config, VipRole};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// The file in the Raft directory that has the address that was reached.
+/// The file in the Raft directory that lists the addresses and ports that have responded.
 const FILE: &str = "vip-reached";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFIRMING_FAILURES: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct VipReachability {
+    /// The holder that was tested last. Its result remains while there is no other, because an election uses it then.
+    tested: Option<(MemberName, IpAddr)>,
+    blamed: Option<MemberName>,
     failures: u32,
+    /// When the clients' ports are tested next. Servers count and may log those connections, so usually the REST API's port stands in.
+    clients_due: Moment,
 }
 
 impl Check for VipReachability {
@@ -32,73 +39,92 @@ impl Check for VipReachability {
     const SUBJECT: &str = "the virtual IP";
     const DEADLINE_MS: u64 = 30_000;
 
-    fn compare(before: &Input, now: &Input) -> Change {
-        Change::of_subject(&before.vip_holder, &now.vip_holder)
-    }
-
-    fn reset(&mut self) {
-        self.failures = 0;
-    }
-
     fn pause_ms(&self) -> u64 {
-        if self.failures == 0 {
-            PAUSE_MS
-        } else {
-            PAUSE_MS / 2
-        }
+        PAUSE_MS
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
         let Some((holder, address)) = input.vip_holder.clone() else {
-            return Ok(None);
+            return Ok(self.blamed.clone());
         };
-        let has_responded = responds(address, &input.config).await;
-        self.failures = if has_responded {
-            0
-        } else {
-            self.failures.saturating_add(1)
-        };
+        if self.tested != input.vip_holder {
+            *self = Self {
+                tested: input.vip_holder.clone(),
+                ..Self::default()
+            };
+        }
+        let api = port_of(&input.config.restapi.listen);
+        let mut clients = Vec::new();
+        if self.failures > 0 || clock::now() >= self.clients_due {
+            clients = client_ports(&input.config);
+            self.clients_due = clock::now().plus(SLOW_MS);
+        }
+        let attempts: Vec<_> = clients
+            .iter()
+            .chain(&api)
+            .map(|port| connect(address, *port))
+            .collect();
+        let responding: BTreeSet<u16> = join_all(attempts).await.into_iter().flatten().collect();
         let file = input.config.raft.data_dir.join(FILE);
-        let was_reached = tokio::task::spawn_blocking(move || {
-            remember(&file, address, has_responded)
+        let reached = responding.clone();
+        let known = tokio::task::spawn_blocking(move || {
+            remember(&file, address, reached)
                 .map_err(|why| transient!("could not access {}: {why}", file.display()))
         });
-        let was_reached = was_reached.await.map_err(Failure::transient)??;
-        Ok((was_reached && self.failures >= CONFIRMING_FAILURES).then_some(holder))
+        let known = known.await.map_err(Failure::transient)??;
+        let is_lost = |port: &u16| known.contains(port) && !responding.contains(port);
+        let has_failed = responding.is_empty() || clients.iter().any(is_lost);
+        self.failures = if has_failed {
+            self.failures.saturating_add(1)
+        } else {
+            0
+        };
+        self.blamed = (!known.is_empty() && self.failures >= CONFIRMING_FAILURES).then_some(holder);
+        Ok(self.blamed.clone())
     }
 }
 
-/// Whether a connection is accepted or refused. The clients' port is tried only if that of the REST API fails, as it does behind a
-/// firewall, because PostgreSQL starts a process for each connection.
-async fn responds(address: IpAddr, config: &Config) -> bool {
-    let port_of = |listen: &str| listen.rsplit(':').next()?.parse::<u16>().ok();
-    let is_for_proxy = config.vip.as_ref().is_some_and(|vip| vip.role == VipRole::Proxy);
-    let client_port = match &config.proxy {
-        Some(proxy) if is_for_proxy => port_of(&proxy.rw),
-        _ => config.postgresql.as_ref().map(|section| section.listen.port),
-    };
-    for port in [port_of(&config.restapi.listen), client_port]
-        .into_iter()
-        .flatten()
-    {
-        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
-            Ok(Ok(_)) => return true,
-            Ok(Err(why)) if why.kind() == ErrorKind::ConnectionRefused => return true,
-            _ => {}
-        }
-    }
-    false
+fn port_of(listen: &str) -> Option<u16> {
+    listen.rsplit(':').next()?.parse().ok()
 }
 
-/// Records a response, and returns whether this address had responded before; blocking.
-fn remember(file: &Path, address: IpAddr, has_responded: bool) -> io::Result<bool> {
-    let line = format!("{address}\n");
-    let is_recorded = match std::fs::read(file) {
-        Err(why) if why.kind() == ErrorKind::NotFound => false,
-        contents => contents? == line.as_bytes(),
+/// The ports on which writers use the virtual IP.
+fn client_ports(config: &Config) -> Vec<u16> {
+    let is_on_primary = config.vip.as_ref().is_none_or(|vip| vip.role == VipRole::Primary);
+    let server = config
+        .postgresql
+        .as_ref()
+        .filter(|_| is_on_primary)
+        .map(|section| section.listen.port);
+    let proxy = config.proxy.as_ref().and_then(|proxy| port_of(&proxy.rw));
+    server.into_iter().chain(proxy).collect()
+}
+
+/// Returns the port if a connection is accepted or refused.
+async fn connect(address: IpAddr, port: u16) -> Option<u16> {
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port)))
+        .await
+        .ok()?;
+    result
+        .err()
+        .is_none_or(|why| why.kind() == ErrorKind::ConnectionRefused)
+        .then_some(port)
+}
+
+/// Records that these ports have responded, and returns all that ever have at this address; blocking.
+fn remember(file: &Path, address: IpAddr, mut ports: BTreeSet<u16>) -> io::Result<BTreeSet<u16>> {
+    let before = match std::fs::read_to_string(file) {
+        Err(why) if why.kind() == ErrorKind::NotFound => String::new(),
+        contents => contents?,
     };
-    if has_responded && !is_recorded {
-        durable::replace(file, line.as_bytes())?;
+    let recorded = before.lines().filter_map(|line| line.parse::<SocketAddr>().ok());
+    ports.extend(recorded.filter(|at| at.ip() == address).map(|at| at.port()));
+    let text: String = ports
+        .iter()
+        .map(|port| format!("{}\n", SocketAddr::new(address, *port)))
+        .collect();
+    if text != before {
+        durable::replace(file, text.as_bytes())?;
     }
-    Ok(is_recorded)
+    Ok(ports)
 }
