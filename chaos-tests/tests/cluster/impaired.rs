@@ -250,3 +250,23 @@ async fn a_suspended_checkpointer_is_reported_and_resumed() {
         "the server was restarted"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_resumes_a_suspended_startup_process() {
+    let mut cluster =
+        TestCluster::start(3, Options::synchronous("quorum").with("primary_hang_timeout: 0")).await;
+    let old = cluster.await_converged(RETURN_S).await;
+    for standby in cluster.others(old) {
+        let mut all = cluster.nodes[standby].postgres.processes().into_iter();
+        processes::freeze(
+            all.find(|process| process.title().contains(": startup"))
+                .unwrap()
+                .pid,
+        );
+    }
+    cluster.sql("CREATE TABLE t AS SELECT 1").await;
+    cluster.nodes[old].kill_all();
+    let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
+    assert!(cluster.nodes[new].log().contains("sent SIGCONT"));
+    assert_eq!(cluster.sql("TABLE t").await, "1");
+}

@@ -1,4 +1,4 @@
-//! Finds suspended processes of the server, and resumes those that it cannot work without.
+//! Finds suspended processes of the server, and resumes its background processes.
 
 use super::{Input, PAUSE_MS};
 use crate::node::operations::blocking;
@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 /// How many processes a report names.
 const REPORTED: usize = 5;
+/// The shortest suspension of a process that is not essential, ms. PostgreSQL's timeouts of replication are as long.
+const NONESSENTIAL_MS: u64 = 60_000;
 
 /// When each process was first found suspended.
 #[derive(Default)]
@@ -37,13 +39,16 @@ impl Check for SuspendedProcesses {
         let mut reported = Vec::new();
         for process in found {
             let since = before.get(&process).copied().unwrap_or(now);
-            if !input.is_paused && (1..=now.since(since)).contains(&limit_ms) && process.resume() {
+            let suspended_ms = now.since(since);
+            let is_due = (1..=suspended_ms).contains(&limit_ms)
+                && (process.is_essential() || suspended_ms >= NONESSENTIAL_MS);
+            if is_due && !input.is_paused && process.resume() {
                 tracing::warn!(
-                    "sent SIGCONT to PostgreSQL's {process}, which was suspended for longer than \
-                     primary_hang_timeout"
+                    "sent SIGCONT to PostgreSQL's {process}, which was suspended for {} s",
+                    suspended_ms / 1_000
                 );
             }
-            if now.since(since) >= FAILED_MS && reported.len() < REPORTED {
+            if suspended_ms >= FAILED_MS && reported.len() < REPORTED {
                 reported.push(process.to_string());
             }
             self.0.insert(process, since);

@@ -5,7 +5,8 @@
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::Moment;
-use matriarch_postgres::PostgresError;
+use matriarch_postgres::{PostgresError, SuspendedProcess};
+use matriarch_watch::Latest;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;
@@ -65,6 +66,7 @@ impl<'a> Unblocker<'a> {
     async fn round(&mut self) -> Result<bool, PostgresError> {
         let mut readers = Vec::new();
         if self.readers {
+            self.resume_replay();
             readers = self.ops.session.end_conflicting_readers().await?;
         }
         for pid in &readers {
@@ -78,6 +80,17 @@ impl<'a> Unblocker<'a> {
             self.end_receiver(pid);
         }
         Ok(receiver.is_some() || !readers.is_empty())
+    }
+
+    fn resume_replay(&self) {
+        let postmaster = self.ops.guard.watch().latest().postmaster;
+        for process in postmaster.into_iter().flat_map(SuspendedProcess::below) {
+            if process.is_startup() && process.resume() {
+                tracing::warn!(
+                    "sent SIGCONT to PostgreSQL's {process}, because the cluster is waiting for this standby"
+                );
+            }
+        }
     }
 
     fn end_receiver(&mut self, pid: i32) {

@@ -5,8 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fmt;
 
-/// The processes that a server needs in order to write, log or shut down, by their titles. A stall of replication has its own remedies,
-/// and an operator may have suspended a session on purpose.
+/// The processes that a server needs in order to write, log or shut down, by their titles.
 const ESSENTIAL: [&str; 6] = [
     "checkpointer",
     "walwriter",
@@ -15,8 +14,9 @@ const ESSENTIAL: [&str; 6] = [
     "logger",
     "io worker",
 ];
-/// The other processes that are named. The title of a session is not shown, because it names a user and a database.
-const OTHERS: [&str; 6] = [
+/// Its other background processes. The title of a session is not shown, because it names a user and a database.
+const OTHERS: [&str; 7] = [
+    "logical replication",
     "startup",
     "archiver",
     "walsender",
@@ -24,6 +24,7 @@ const OTHERS: [&str; 6] = [
     "autovacuum worker",
     "stats collector",
 ];
+const SESSION: &str = "backend";
 
 /// A suspended process. Two are equal only if the process has not run in between.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,11 +58,19 @@ impl SuspendedProcess {
             .collect()
     }
 
-    /// Resumes it if the server cannot work without it; returns whether the signal was sent.
-    pub fn resume(&self) -> bool {
+    /// Whether the server cannot work without it.
+    pub fn is_essential(&self) -> bool {
         ESSENTIAL.contains(&self.kind)
-            && !self.is_traced
-            && kill(Pid::from_raw(self.pid), Signal::SIGCONT).is_ok()
+    }
+
+    /// Whether it is the process that replays WAL.
+    pub fn is_startup(&self) -> bool {
+        self.kind == "startup"
+    }
+
+    /// Resumes it, unless it is a session, which an operator may have suspended on purpose. Returns whether the signal was sent.
+    pub fn resume(&self) -> bool {
+        self.kind != SESSION && !self.is_traced && kill(Pid::from_raw(self.pid), Signal::SIGCONT).is_ok()
     }
 }
 
@@ -88,7 +97,7 @@ fn kind(title: &str) -> &'static str {
     let mut kinds = ESSENTIAL.into_iter().chain(OTHERS);
     kinds
         .find(|kind| own.starts_with(kind) && has_client == (*kind == "walsender"))
-        .unwrap_or("backend")
+        .unwrap_or(SESSION)
 }
 
 #[cfg(test)]
