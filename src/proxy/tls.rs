@@ -168,8 +168,14 @@ impl ServerTls {
             return Err(io::Error::other("the server CA file (sslrootcert) is not loaded"));
         };
         stream.write_all(&super::first_packet::SSL_REQUEST).await?;
-        if stream.read_u8().await? != b'S' {
-            let why = "the server does not accept TLS. Hint: enable ssl on the server, or set proxy.sslmode to disable";
+        let response = stream.read_u8().await?;
+        if response != b'S' {
+            // The postmaster sends an error before any negotiation if it cannot fork.
+            let why = if response == b'E' {
+                "the server could not start a process. Hint: check its log, its memory and its limit on processes"
+            } else {
+                "the server does not accept TLS. Hint: enable ssl on the server, or set proxy.sslmode to disable"
+            };
             return Err(io::Error::other(why));
         }
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

@@ -31,6 +31,11 @@ impl Connections {
         if after == before && after.as_ref().is_some_and(is_stuck) {
             CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned())
         } else {
+            // The client library takes the postmaster's report of a failed fork for a refusal of TLS.
+            let why = why.replace(
+                "server does not support TLS",
+                "the server could not start a process, or does not support TLS",
+            );
             CheckResult::Overloaded(format!("new connections to PostgreSQL fail: {why}"))
         }
     }
