@@ -66,7 +66,10 @@ pub(super) async fn group<I: Inbox>(count: usize, inbox: impl Fn() -> Arc<I>) ->
     let leader = nodes[0].0.group.id();
     for (node, _) in &nodes {
         node.until("the leader and all voters", |status| {
-            status.leader.as_ref().is_some_and(|peer| peer.id == leader) && status.voters.len() == count
+            // Until it has joined, a founder's own first entry may still be replaced by the leader's.
+            status.joined
+                && status.leader.as_ref().is_some_and(|peer| peer.id == leader)
+                && status.voters.len() == count
         })
         .await;
     }
