@@ -101,6 +101,11 @@ impl Group {
         self.node.settings.round_trip_limit_ms()
     }
 
+    /// Returns the interval of this node's heartbeats as leader, in milliseconds.
+    pub fn heartbeat_ms(&self) -> u64 {
+        self.node.settings.heartbeat_ms
+    }
+
     /// Returns how long it may take to replace a lost leader if the first two votes are split, in milliseconds.
     pub fn election_limit_ms(&self) -> u64 {
         4 * self.node.settings.election_max_ms

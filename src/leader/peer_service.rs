@@ -18,6 +18,10 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
+/// The longest heartbeat interval for which a renewal waits, ms. The primary takes a slower response for a lost packet, and another voter
+/// would then take the leadership. Heartbeats are less frequent without real-time priority, for example.
+const LONGEST_WAIT_MS: u64 = 50;
+
 /// This node's endpoint for messages from other daemons.
 pub struct PeerService {
     reports: Arc<MemberReports>,
@@ -115,7 +119,7 @@ impl PeerService {
             // long before the lease expires and are confirmed with the next regular heartbeat, sent after the report
             // arrived.
             let waits = asks.is_some_and(|epoch| !opens && self.reports.lasts(epoch, &state, clock::now()));
-            let confirmed = if waits {
+            let confirmed = if waits && group.heartbeat_ms() <= LONGEST_WAIT_MS {
                 group.confirm_by_heartbeat().await
             } else {
                 group.confirm().await

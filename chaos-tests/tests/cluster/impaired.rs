@@ -270,3 +270,29 @@ async fn a_promotion_resumes_a_suspended_startup_process() {
     assert!(cluster.nodes[new].log().contains("sent SIGCONT"));
     assert_eq!(cluster.sql("TABLE t").await, "1");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn infrequent_heartbeats_do_not_make_the_raft_leader_seem_impaired() {
+    let mut cluster = TestCluster::new(
+        3,
+        Options {
+            ttl: 30.0,
+            ..Options::default()
+        },
+    );
+    let timings = "\nraft:\n  heartbeat_interval: 600ms\n  election_min: 2s\n  election_max: 3s\n";
+    cluster.edit_files(|text| text.replacen("\nraft:\n", timings, 1));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.await_converged(matriarch_chaos::STARTUP_S).await;
+    let takeovers = || -> usize {
+        let logs = cluster.nodes.iter().map(Node::log);
+        logs.map(|log| log.matches("took over the Raft leadership").count())
+            .sum()
+    };
+    // A busy machine can cause a few.
+    assert!(
+        !cluster.holds_within(25, async || takeovers() > 4).await,
+        "{}",
+        cluster.diagnostics().await
+    );
+}
