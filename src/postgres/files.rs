@@ -57,6 +57,12 @@ pub(super) fn sync_parent(path: &Path) -> Result<(), PostgresError> {
     path.parent().map_or(Ok(()), sync_dir)
 }
 
+/// Flushes the whole file system of this directory to disk.
+pub(super) fn sync_file_system(dir: &Path) -> Result<(), PostgresError> {
+    let synced = access(dir, || fs::File::open(dir)).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
+    synced.map_err(PostgresError::file("sync the file system", dir))
+}
+
 /// The user as which a daemon that runs as root accesses the server's files. There is one server for each daemon.
 static OWNER: Mutex<Option<Arc<sys::FileUser>>> = Mutex::new(None);
 

@@ -218,6 +218,16 @@ async fn the_copy_of_a_replica_method_survives_a_power_failure() {
     let snapshot = cluster.nodes[2].dir.join("snapshot");
     let moved = std::process::Command::new("mv").args([&data, &snapshot]).status();
     assert!(moved.unwrap().success());
+    // A tablespace on another volume, as a backup in tar format leaves it.
+    let other = 1 - primary;
+    let space = cluster.nodes[other].dir.join("disk/a space");
+    fs::create_dir(&space).unwrap();
+    fs::write(space.join("table"), "rows").unwrap();
+    fs::write(
+        snapshot.join("tablespace_map"),
+        format!("16400 {}\n", space.display()),
+    )
+    .unwrap();
     let since = cluster.nodes[2].log().len();
     cluster.nodes[2].start();
     cluster.await_streaming(2, RETURN_S).await;
@@ -235,4 +245,12 @@ async fn the_copy_of_a_replica_method_survives_a_power_failure() {
     let rows = cluster.nodes[2].postgres.sql("SELECT count(*) FROM rows").await;
     assert_eq!(rows.as_deref(), Ok("10000"));
     assert!(!cluster.nodes[2].log_since(since).contains("copying the data"));
+
+    cluster.disks[other].fail();
+    kill(&mut cluster, other);
+    cluster.disks[other].restore_power();
+    assert_eq!(
+        fs::read_to_string(space.join("table")).unwrap_or_default(),
+        "rows"
+    );
 }

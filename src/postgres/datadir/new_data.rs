@@ -3,7 +3,7 @@
 use super::side_dirs::{Purpose, SideDir};
 use crate::run::Program;
 use crate::{Postgres, PostgresError, files};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Makes a new data directory: an empty database cluster, or a copy of another server's.
 pub struct NewData {
@@ -32,6 +32,13 @@ impl NewData {
         self.postgres.binaries().run(program).await?;
         let root = root.to_owned();
         files::run_blocking(move || {
+            // Until its first start, a backup in tar format has this file instead of the links to its tablespaces.
+            let map = files::read(&root.join("tablespace_map"))?.unwrap_or_default();
+            for dir in mapped_tablespaces(&map) {
+                if files::try_exists(&dir)? {
+                    files::sync_file_system(&dir)?;
+                }
+            }
             let parts = super::external_dirs::external_dirs(&root)?
                 .into_iter()
                 .map(|part| part.place);
@@ -41,4 +48,23 @@ impl NewData {
         })
         .await
     }
+}
+
+/// The locations in a `tablespace_map`. Each line has an OID and a path, in which a backslash escapes the next character.
+fn mapped_tablespaces(map: &str) -> Vec<PathBuf> {
+    let mut locations = Vec::new();
+    let mut line = String::new();
+    let mut chars = map.chars().chain(['\n']);
+    while let Some(next) = chars.next() {
+        match next {
+            '\\' => line.extend(chars.next()),
+            '\n' | '\r' => locations.extend(
+                std::mem::take(&mut line)
+                    .split_once(' ')
+                    .map(|(_, path)| PathBuf::from(path)),
+            ),
+            _ => line.push(next),
+        }
+    }
+    locations
 }

@@ -235,10 +235,9 @@ impl UpgradeData {
                 files::remove_file(&dir.join(name))?;
             }
             let parts = external_dirs(&dir)?.into_iter().map(|part| part.place);
-            parts.chain([dir]).try_for_each(|dir| {
-                let synced = std::fs::File::open(&dir).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
-                synced.map_err(PostgresError::file("sync the file system", &dir))
-            })
+            parts
+                .chain([dir])
+                .try_for_each(|dir| files::sync_file_system(&dir))
         })
         .await
     }
