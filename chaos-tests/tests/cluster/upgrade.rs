@@ -396,6 +396,40 @@ async fn major_upgrade_cutover_and_rollback() {
     assert!(retired(primary).exists());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_on_the_target_instance_does_not_keep_the_primary_down() {
+    let mut options = logical();
+    options.shared_parameters.push("max_prepared_transactions: 2");
+    let Some((cluster, operator, new)) = upgradable(options).await else {
+        return;
+    };
+    operator.run(&format!("start --to {new}")).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let node = &cluster.nodes[primary];
+    let target = format!(
+        "host={} port={} user=postgres",
+        node.ip,
+        matriarch_chaos::addresses::POSTGRES_PORT + 1
+    );
+    plain::run(
+        "psql",
+        &[
+            "-d",
+            &target,
+            "-c",
+            "BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'x'",
+        ],
+    );
+    operator
+        .is_refused("cutover --force", "did not create its replication slots")
+        .await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    operator.await_ready(&cluster).await;
+    plain::run("psql", &["-d", &target, "-c", "ROLLBACK PREPARED 'x'"]);
+    operator.run("cutover --force").await;
+    assert_eq!(version(&cluster).await, new);
+}
+
 /// With the configuration where Debian has it. A row that differs is found, and is gone with the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rollback_is_possible_again_after_a_failover() {

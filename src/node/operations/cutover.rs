@@ -9,9 +9,10 @@
 
 use super::{restore, upgrade};
 use crate::node::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{BackupRequest, ClusterRequest, Failure, UpgradeRequest};
+use matriarch_core::cluster::{BackupRequest, ClusterRequest, Failure, UpgradeRequest, transient};
 use matriarch_core::node::{Cutover, DesiredConfig};
-use matriarch_watch::Latest;
+use matriarch_watch::{Awaited, Latest};
+use std::time::Duration;
 
 /// Does all that can be done while clients write.
 pub(super) async fn prepare(ops: &PostgresOps, cutover: &Cutover) -> Result<(), Failure> {
@@ -36,8 +37,8 @@ pub(super) async fn commit(
     wanted: &DesiredConfig,
     proxies: usize,
 ) -> Result<(), Failure> {
-    let work = async {
-        let request = match cutover {
+    let stop = async {
+        Ok(match cutover {
             Cutover::Restore(epoch) => {
                 let end = Box::pin(restore::stop(ops)).await?;
                 ClusterRequest::Backup(BackupRequest::Complete(*epoch, end))
@@ -49,8 +50,14 @@ pub(super) async fn commit(
                     standbys: change.standbys,
                 })
             }
+        })
+    };
+    let work = async {
+        let request = tokio::select! {
+            request = stop => request,
+            why = withdrawn(ops) => Err(why),
         };
-        ops.target.ask_leader(request).await
+        ops.target.ask_leader(request?).await
     };
     let outcome = work.await;
     if let Err(why) = &outcome {
@@ -63,6 +70,21 @@ pub(super) async fn commit(
         abandon(ops, cutover, why).await;
     }
     outcome
+}
+
+/// Returns once the cutover can no longer be committed, because it was canceled or a failover was requested.
+async fn withdrawn(ops: &PostgresOps) -> Failure {
+    /// Steps that are not blocked end within this time, and leave no shutdown unfinished.
+    const GRACE: Duration = Duration::from_secs(3);
+    let mut state = match ops.target.requests() {
+        Ok(requests) => requests.state(),
+        Err(why) => return why,
+    };
+    let _ = state
+        .when(|state| !state.is_cutting_over() || state.switchover.is_some())
+        .await;
+    tokio::time::sleep(GRACE).await;
+    transient!("the cutover was canceled, or a failover was requested")
 }
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.

@@ -335,7 +335,10 @@ impl UpgradeData {
                 let what = format!("waiting for the server in {} to stop", dir.display());
                 return Err(PostgresError::Late { what, seconds: 10 });
             }
-            let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
+            // A suspended process handles no other signal until it is continued. It kills its children itself.
+            for signal in [Signal::SIGQUIT, Signal::SIGCONT] {
+                let _ = kill(Pid::from_raw(pid), signal);
+            }
             std::thread::sleep(Duration::from_millis(20));
         }
         files::remove_tree(self.postgres.new_data().staging().path())?;

@@ -17,6 +17,7 @@ use matriarch_postgres::{Database, OperatorFiles, PostgresError, Purpose, Sessio
 use matriarch_watch::Latest;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Time that the target instance gets to confirm the last rows; clients wait meanwhile.
 const CONFIRM: Duration = Duration::from_secs(5);
@@ -33,6 +34,10 @@ const MAX_ROUNDS: usize = 8;
 const COMPARISONS: u32 = 3;
 /// Time for the archiver to catch up, while clients write.
 const ARCHIVE: Duration = Duration::from_secs(20);
+/// Time for the target instance to create the slots for a rollback, which waits for its transactions; clients wait meanwhile.
+const CREATE_SLOTS: Duration = Duration::from_secs(20);
+/// Time for all steps during which clients wait, whatever their own limits are.
+const PAUSE: Duration = Duration::from_secs(180);
 /// Time for a fast shutdown.
 const STOP: Duration = Duration::from_secs(10);
 /// The same in place, where nothing comes of a stop that is not clean.
@@ -236,7 +241,9 @@ pub(in crate::node) async fn stop(
         return target.upgrade_in_place(tables, decoded).await;
     }
     let instance = agreed_instance(&target, &mut server).await?;
-    let end = Box::pin(hand_over(ops, wanted, instance, change, proxies)).await?;
+    let end = timeout(PAUSE, Box::pin(hand_over(ops, wanted, instance, change, proxies)))
+        .await
+        .map_err(|_| transient!("the cutover did not complete within {} s", PAUSE.as_secs()))??;
     if archives {
         require_archived(ops, Duration::ZERO).await?;
     }
@@ -324,9 +331,16 @@ async fn hand_over(
         // They begin at a position up to which only this daemon has written.
         let slots = async {
             replication.enable_subscriptions(&databases, false).await?;
-            replication.create_upgrade_slots(&databases).await
+            let created = timeout(CREATE_SLOTS, replication.create_upgrade_slots(&databases)).await;
+            created.map_err(|_| transient!(
+                "the target instance did not create its replication slots within {} s. Hint: end its open and prepared \
+                 transactions, and repeat the command",
+                CREATE_SLOTS.as_secs()
+            ))?.map_err(Failure::from)
         };
-        tokio::try_join!(slots, replication.set_sequences(&sequences, &present))?;
+        tokio::try_join!(slots, async {
+            Ok(replication.set_sequences(&sequences, &present).await?)
+        })?;
         // Any node that takes over next must have all acknowledged commits.
         replication
             .await_standbys(change.standbys, &change.upgrade.standbys, CONFIRM)
