@@ -273,14 +273,13 @@ async fn a_promotion_resumes_a_suspended_startup_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn infrequent_heartbeats_do_not_make_the_raft_leader_seem_impaired() {
-    let mut cluster = TestCluster::new(
-        3,
-        Options {
-            ttl: 30.0,
-            ..Options::default()
-        },
-    );
-    let timings = "\nraft:\n  heartbeat_interval: 600ms\n  election_min: 2s\n  election_max: 3s\n";
+    let options = Options {
+        ttl: 30.0,
+        ..Options::default()
+    };
+    // A successor must have passed its self-tests for that long.
+    let mut cluster = TestCluster::new(3, options.with("primary_hang_timeout: 5"));
+    let timings = "\nraft:\n  heartbeat_interval: 1300ms\n  election_min: 4s\n  election_max: 5s\n";
     cluster.edit_files(|text| text.replacen("\nraft:\n", timings, 1));
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.await_converged(matriarch_chaos::STARTUP_S).await;
