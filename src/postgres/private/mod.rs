@@ -5,7 +5,9 @@
 
 pub(crate) mod server;
 
-use Exception::{Buffers, HugePages, Libraries, Network, RecoveryEndCommand, WalRetention, Workers};
+use Exception::{
+    Buffers, HugePages, Libraries, Network, RecoveryEndCommand, SingleUser, WalRetention, Workers,
+};
 
 /// What a purpose may need that an isolated server lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ enum Exception {
     Buffers,
     /// Huge pages, of which the member's own server may need all.
     HugePages,
+    /// Single-user mode has no archiver and fires no event triggers, so it needs no parameter that depends on the version.
+    SingleUser,
 }
 
 /// A parameter, its isolating value, the first major version that has it, and the exception that leaves it as configured.
@@ -32,13 +36,13 @@ const ISOLATION: [(&str, &str, u32, Option<Exception>); 19] = [
     ("external_pid_file", "", 0, None),
     ("archive_mode", "off", 0, Some(WalRetention)),
     ("archive_command", "", 0, None),
-    ("archive_library", "", 15, None),
+    ("archive_library", "", 15, Some(SingleUser)),
     ("archive_cleanup_command", "", 0, None),
     ("recovery_end_command", "", 0, Some(RecoveryEndCommand)),
     ("synchronous_standby_names", "", 0, None),
     ("shared_preload_libraries", "", 0, Some(Libraries)),
     ("max_worker_processes", "0", 0, Some(Workers)),
-    ("event_triggers", "off", 17, None),
+    ("event_triggers", "off", 17, Some(SingleUser)),
     ("shared_buffers", "128MB", 0, Some(Buffers)),
     ("huge_pages", "off", 0, Some(HugePages)),
     ("restart_after_crash", "off", 0, None),
