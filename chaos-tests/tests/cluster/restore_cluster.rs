@@ -88,8 +88,39 @@ async fn an_abandoned_cutover_keeps_the_primary_and_the_copy() {
     );
     expect_everywhere(&cluster, ROWS, "1").await;
 
-    node.command("restore cutover --force").await;
-    expect_everywhere(&cluster, ROWS, "0").await;
+    // It is canceled while the shutdown is slow.
+    let writer = node
+        .postgres
+        .processes()
+        .into_iter()
+        .find(|process| process.title().contains("walwriter"))
+        .unwrap();
+    std::fs::write(&script, format!("kill -STOP {}", writer.pid)).unwrap();
+    let listed: serde_json::Value =
+        serde_json::from_str(&cluster.latest(primary, "/procedures").await).unwrap();
+    let all = listed["procedures"].as_array().unwrap();
+    let id = &all.iter().find(|it| it["kind"] == "restore").unwrap()["id"];
+    let logged = node.log().len();
+    tokio::join!(
+        run(&cluster, primary, 1, &["restore", "cutover", "--force"]),
+        async {
+            let is_stopping = async || {
+                node.log_since(logged)
+                    .contains("stopping PostgreSQL for the cutover")
+            };
+            cluster.until("the shutdown", RETURN_S, is_stopping).await;
+            node.rest
+                .request("DELETE", &format!("/procedures/{id}"), "")
+                .await;
+        }
+    );
+    cluster
+        .until("the end of the old server", RETURN_S, async || {
+            !processes::is_alive(writer.pid)
+        })
+        .await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    expect_everywhere(&cluster, ROWS, "1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,10 +7,11 @@
 //! Any failure before that entry abandons the cutover, and the same primary continues. Only the preparation and the proof differ:
 //! [`restore`] needs the last WAL in the repository, and [`upgrade::cutover`] needs the last commit on the target instance.
 
-use super::{restore, upgrade};
+use super::{STOP_PRIMARY, demote, restore, upgrade};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{BackupRequest, ClusterRequest, Failure, UpgradeRequest, transient};
 use matriarch_core::node::{Cutover, DesiredConfig};
+use matriarch_postgres::ServerStatus;
 use matriarch_watch::{Awaited, Latest};
 use std::time::Duration;
 
@@ -74,7 +75,7 @@ pub(super) async fn commit(
 
 /// Returns once the cutover can no longer be committed, because it was canceled or a failover was requested.
 async fn withdrawn(ops: &PostgresOps) -> Failure {
-    /// Steps that are not blocked end within this time, and leave no shutdown unfinished.
+    /// Steps that are not blocked end within this time.
     const GRACE: Duration = Duration::from_secs(3);
     let mut state = match ops.target.requests() {
         Ok(requests) => requests.state(),
@@ -89,6 +90,15 @@ async fn withdrawn(ops: &PostgresOps) -> Failure {
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.
 async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
+    // The step that was interrupted may have begun a shutdown. If that ended later, it would count as a crash and cause a failover.
+    if let Some(postmaster) = ops.guard.watch().latest().postmaster
+        && matches!(
+            ops.postgres.postmaster().status(postmaster).await,
+            Some(ServerStatus::Stopping) | None
+        )
+    {
+        demote::finish_stop(ops, STOP_PRIMARY).await?;
+    }
     ops.configure(wanted).await?;
     if ops.guard.watch().latest().postmaster.is_some() {
         ops.session.reload().await?;

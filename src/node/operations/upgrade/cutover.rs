@@ -334,7 +334,7 @@ async fn hand_over(
             let created = timeout(CREATE_SLOTS, replication.create_upgrade_slots(&databases)).await;
             created.map_err(|_| transient!(
                 "the target instance did not create its replication slots within {} s. Hint: end its open and prepared \
-                 transactions, and repeat the command",
+                 transactions (pg_stat_activity and pg_prepared_xacts on its own port), and repeat the command",
                 CREATE_SLOTS.as_secs()
             ))?.map_err(Failure::from)
         };
