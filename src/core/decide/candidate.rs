@@ -107,19 +107,31 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
     )
 }
 
-/// Whether clients might not reach this member as primary. If it cannot reach the virtual IP, its own link may be the cause.
+/// Whether clients might not reach this member as primary. If it cannot reach the virtual IP, that counts only in favor of another standby
+/// at its site that would take the address and reports no such failure.
 pub(super) fn is_doubtful(view: &View<'_>, name: &MemberName) -> bool {
-    view.fresh(name).is_some_and(|ReceivedReport { report, .. }| {
-        let takes_vip = report
-            .self_tests
-            .as_ref()
-            .is_some_and(|tests| tests.has_primary_vip);
-        let measured = report.monitoring.measurements.as_ref();
-        report
+    let state = view.state;
+    let is_better = |other: &MemberName| {
+        state.primacy.last().is_none_or(|(primary, _)| primary != other)
+            && !state.are_apart(name, other)
+            && misses_vip(view, other) == Some(false)
+    };
+    let fails = |received: &ReceivedReport| {
+        received
+            .report
             .failure(&[Test::Login, Test::ClientLink], FAILED_MS)
             .is_some()
-            || takes_vip && measured.is_some_and(|all| all.vip_unreachable_on.is_some())
-    })
+    };
+    view.fresh(name).is_some_and(fails)
+        || misses_vip(view, name) == Some(true) && state.members.keys().any(is_better)
+}
+
+/// Whether this member reports that it no longer reaches the virtual IP; `None` if it would not take that address as primary.
+pub(super) fn misses_vip(view: &View<'_>, name: &MemberName) -> Option<bool> {
+    let report = &view.fresh(name)?.report;
+    let measured = report.monitoring.measurements.as_ref();
+    (report.self_tests.as_ref()?.has_primary_vip && report.postgres.is_some())
+        .then(|| measured.is_some_and(|all| all.vip_unreachable_on.is_some()))
 }
 
 /// Orders members whose WAL is equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.

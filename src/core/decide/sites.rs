@@ -73,6 +73,7 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
         .members
         .keys()
         .filter(|name| is_preferred(view, name))
+        .filter(|name| super::candidate::misses_vip(view, name) != Some(true))
         .filter(is_stable);
     let ready = stable.filter_map(|name| choose_candidate(view, Some(name)).ok());
     let to = ready.min_by_key(|name| super::candidate::preference(view, name))?;

@@ -9,7 +9,9 @@ mod vip;
 
 use super::periodic::Periodic;
 use super::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings};
+use matriarch_core::cluster::{
+    Code, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings,
+};
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
 use matriarch_core::node::Observation;
@@ -125,6 +127,9 @@ struct Input {
     behind_upstream: Option<Lsn>,
     /// The other member that has the virtual IP, and that address.
     vip_holder: Option<(MemberName, IpAddr)>,
+    /// Whether that member reports that its server and its proxy are running.
+    is_vip_served: bool,
+    has_vip: bool,
 }
 
 impl Input {
@@ -145,6 +150,20 @@ impl Input {
         let vip_holder = others.clone().find_map(|aged| {
             let (address, is_there) = aged.report.monitoring.vip?;
             is_there.then(|| (aged.report.member().clone(), address))
+        });
+        let is_vip_served = others.clone().map(|aged| &aged.report).any(|report| {
+            vip_holder
+                .as_ref()
+                .is_some_and(|(holder, _)| holder == report.member())
+                && report
+                    .postgres
+                    .as_ref()
+                    .is_some_and(|it| it.state == PostgresState::Running)
+                && report
+                    .monitoring
+                    .conditions
+                    .iter()
+                    .all(|it| it.code != Code::ProxyDown)
         });
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
@@ -172,6 +191,8 @@ impl Input {
             ],
             peers: peers.collect(),
             vip_holder,
+            is_vip_served,
+            has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),
             behind_upstream: probe
                 .filter(|probe| probe.is_streaming())
                 .and_then(|probe| probe.received.max(probe.replayed))

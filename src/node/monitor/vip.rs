@@ -44,6 +44,9 @@ impl Check for VipReachability {
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
+        if input.has_vip {
+            *self = Self::default();
+        }
         let Some((holder, address)) = input.vip_holder.clone() else {
             return Ok(self.blamed.clone());
         };
@@ -55,14 +58,14 @@ impl Check for VipReachability {
         }
         let api = port_of(&input.config.restapi.listen);
         let mut clients = Vec::new();
-        if self.failures > 0 || clock::now() >= self.clients_due {
+        if input.is_vip_served && (self.failures > 0 || clock::now() >= self.clients_due) {
             clients = client_ports(&input.config);
             self.clients_due = clock::now().plus(SLOW_MS);
         }
         let attempts: Vec<_> = clients
             .iter()
             .chain(&api)
-            .map(|port| connect(address, *port))
+            .map(|port| connect(address, *port, Some(*port) == api))
             .collect();
         let responding: BTreeSet<u16> = join_all(attempts).await.into_iter().flatten().collect();
         let file = input.config.raft.data_dir.join(FILE);
@@ -100,14 +103,14 @@ fn client_ports(config: &Config) -> Vec<u16> {
     server.into_iter().chain(proxy).collect()
 }
 
-/// Returns the port if a connection is accepted or refused.
-async fn connect(address: IpAddr, port: u16) -> Option<u16> {
+/// Returns the port if a connection is accepted. The REST API need not listen on this address, so it may also refuse.
+async fn connect(address: IpAddr, port: u16, may_refuse: bool) -> Option<u16> {
     let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port)))
         .await
         .ok()?;
     result
         .err()
-        .is_none_or(|why| why.kind() == ErrorKind::ConnectionRefused)
+        .is_none_or(|why| may_refuse && why.kind() == ErrorKind::ConnectionRefused)
         .then_some(port)
 }
 
