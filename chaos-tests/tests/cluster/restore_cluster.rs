@@ -97,7 +97,7 @@ async fn an_abandoned_cutover_keeps_the_primary_and_the_copy() {
         .unwrap();
     std::fs::write(&script, format!("kill -STOP {}", writer.pid)).unwrap();
     let listed: serde_json::Value =
-        serde_json::from_str(&cluster.latest(primary, "/procedures").await).unwrap();
+        serde_json::from_str(&cluster.get_latest(primary, "/procedures").await).unwrap();
     let all = listed["procedures"].as_array().unwrap();
     let id = &all.iter().find(|it| it["kind"] == "restore").unwrap()["id"];
     let logged = node.log().len();

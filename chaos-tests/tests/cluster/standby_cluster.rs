@@ -195,6 +195,8 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
         .await
         .unwrap();
     sql(new, "INSERT INTO rows VALUES (2), (3)").await;
+    // A demotion is refused until the promotion has been verified.
+    second.nodes[promoted].command("procedure watch").await;
     second
         .configure(promoted, &format!(r#"{{"standby_cluster": {section}}}"#))
         .await;
