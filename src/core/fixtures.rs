@@ -261,7 +261,7 @@ fn measurements() -> Measurements {
     };
     Measurements {
         networks: None,
-        vip_unreachable_on: None,
+        vip_failure: None,
         set_aside: Vec::new(),
         suspended: Vec::new(),
         shared_settings: Default::default(),

@@ -104,12 +104,7 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::HungPostmaster => Case(StopPostmaster, Primary, 0, &[(Replacement, 15)]),
         Fault::NoSharedMemory => Case(RemoveSharedMemory, Primary, 0, &[(Replacement, 15)]),
         Fault::ClientLink => Case(DownClientLink, Primary, 0, &[(Replacement, 8)]),
-        Fault::SilentClientLink => Case(
-            Impairment::MuteClientLink,
-            Primary,
-            0,
-            &[(Condition(Code::ClientLinkDown), 15)],
-        ),
+        Fault::SilentClientLink => Case(Impairment::MuteClientLink, Primary, 0, &[(Replacement, 8)]),
         Fault::BlockedPort => blocked(PacketLoss::All),
         Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),

@@ -119,7 +119,7 @@ fn an_unreachable_virtual_ip_is_still_reported_after_the_standbys_have_restarted
             cluster
                 .until("the first measurements", HEALTH_S, is_measured)
                 .await;
-            testbed.network.set_client_traffic(primary, false).unwrap();
+            (0..3).for_each(|node| testbed.network.set_client_traffic(node, false).unwrap());
             for standby in cluster.others(primary) {
                 cluster.nodes[standby].terminate();
                 cluster.nodes[standby].await_exit().await;

@@ -57,7 +57,7 @@ pub use local_observations::{
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
     ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, SetAside,
-    Usage,
+    Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

@@ -5,7 +5,7 @@ use super::condition::Condition;
 use super::ids::{MemberName, Revision};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The part of a report that serves the health model.
@@ -32,6 +32,11 @@ pub struct Monitoring {
 }
 
 impl Monitoring {
+    /// See [`Measurements::vip_failure`].
+    pub fn vip_failure(&self) -> Option<&VipFailure> {
+        self.measurements.as_ref()?.vip_failure.as_ref()
+    }
+
     /// Whether a process of the node does not run the installed binary. `None` if that is unknown, as it is just after PostgreSQL has
     /// started.
     pub fn is_outdated(&self) -> Option<bool> {
@@ -76,15 +81,29 @@ pub struct Measurements {
     pub installed_majors: Option<Vec<u32>>,
     /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.
     pub networks: Option<Vec<String>>,
-    /// The other member that has or last had the virtual IP, if this node has repeatedly failed to reach that address although it once could.
+    /// Set if this node has repeatedly failed to reach the virtual IP, although it once could.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub vip_unreachable_on: Option<MemberName>,
+    pub vip_failure: Option<VipFailure>,
     /// The data directories that it keeps besides its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<SetAside>,
     /// The suspended processes of its server, such as `checkpointer (PID 4711)`; a few at most.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<String>,
+}
+
+/// A member's lasting failure to connect to the virtual IP.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VipFailure {
+    /// The other member that has or last had the address.
+    pub holder: MemberName,
+    /// The ports that do not respond.
+    pub ports: BTreeSet<u16>,
+    /// How long it has lasted, milliseconds.
+    pub for_ms: u64,
+    /// Whether a comparison with another member excludes this node's link and the network as the cause.
+    pub is_holders_fault: bool,
 }
 
 /// A data directory that a node keeps besides its own.

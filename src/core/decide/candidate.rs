@@ -126,12 +126,16 @@ pub(super) fn is_doubtful(view: &View<'_>, name: &MemberName) -> bool {
         || misses_vip(view, name) == Some(true) && state.members.keys().any(is_better)
 }
 
-/// Whether this member reports that it no longer reaches the virtual IP; `None` if it would not take that address as primary.
+/// Whether this member reports that it no longer reaches the virtual IP, possibly because of its own link;
+/// `None` if it would not take that address as primary.
 pub(super) fn misses_vip(view: &View<'_>, name: &MemberName) -> Option<bool> {
     let report = &view.fresh(name)?.report;
-    let measured = report.monitoring.measurements.as_ref();
-    (report.self_tests.as_ref()?.has_primary_vip && report.postgres.is_some())
-        .then(|| measured.is_some_and(|all| all.vip_unreachable_on.is_some()))
+    (report.self_tests.as_ref()?.has_primary_vip && report.postgres.is_some()).then(|| {
+        report
+            .monitoring
+            .vip_failure()
+            .is_some_and(|it| !it.is_holders_fault)
+    })
 }
 
 /// Orders members whose WAL is equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.

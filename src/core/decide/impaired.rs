@@ -64,19 +64,19 @@ fn impairment(view: &View<'_>) -> Option<Impairment> {
     let primary = &view.holding()?.report;
     let tests = primary.self_tests.as_ref()?;
     let failure = |test: Test| tests.failure(&[test], test.limit_ms(view.settings));
-    let no_carrier = failure(Test::ClientLink);
+    let client_link = failure(Test::ClientLink);
     // The primary steps down by itself for a definite error.
     let hung_disk = failure(Test::DataDisk).filter(|problem| !problem.is_error);
     let own = hung_disk.or_else(|| Test::OF_THE_SERVER.into_iter().find_map(failure));
-    // A lost carrier confirms what the standbys find.
-    let link_ms = no_carrier.map_or(Test::ReplicationLink.limit_ms(view.settings), |_| FAILED_MS);
+    // A lost client link confirms what the standbys find.
+    let link_ms = client_link.map_or(Test::ReplicationLink.limit_ms(view.settings), |_| FAILED_MS);
     if own.is_none() && is_cut_off(view, link_ms) {
         return Some(Impairment {
             test: Test::ReplicationLink,
             detail: "its standbys reach each other, but not its PostgreSQL".to_owned(),
         });
     }
-    let problem = own.or(no_carrier.filter(|_| tests.has_primary_vip))?;
+    let problem = own.or(client_link.filter(|_| tests.has_primary_vip))?;
     Some(Impairment {
         test: problem.test,
         detail: problem.detail.clone(),

@@ -31,6 +31,7 @@ pub mod tolerance;
 mod upkeep;
 pub mod view;
 pub mod vip;
+pub mod vip_reachability;
 mod wal_check;
 
 #[cfg(test)]

@@ -75,7 +75,10 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         }
         "misses-vip" => {
             let measured = report.monitoring.measurements.get_or_insert_default();
-            std::sync::Arc::make_mut(measured).vip_unreachable_on = Some(value.into());
+            std::sync::Arc::make_mut(measured).vip_failure = Some(crate::cluster::VipFailure {
+                holder: value.into(),
+                ..Default::default()
+            });
         }
         "commits" => report.self_tests.get_or_insert_default().still_commits = value != "no",
         "unproven" => report

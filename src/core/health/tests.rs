@@ -210,7 +210,7 @@ const SITUATIONS: &[Situation] = {
         ("a standby has no client link", Warning, |f| fail(f, 2, Test::ClientLink, 6_000)),
         ("a standby does not reach the primary", Warning, |f| fail(f, 2, Test::ReplicationLink, 6_000)),
         ("no member has the virtual IP", Critical, |f| report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), false))),
-        ("the standbys do not reach the virtual IP", Critical, |f| { report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), true)); (1..3).for_each(|n| measured(f, n).vip_unreachable_on = Some("node0".into())); }),
+        ("the standbys do not reach the virtual IP", Critical, |f| { report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), true)); (1..3).for_each(|n| measured(f, n).vip_failure = Some(crate::cluster::VipFailure { holder: "node0".into(), ports: [5432].into(), ..Default::default() })); }),
         ("a standby accepts no connections on its Raft port", Warning, |f| (0..2).for_each(|n| report(f, n).late_responses = [(12, u32::MAX)].into())),
         ("the checkpointer is suspended", Warning, |f| measured(f, 0).suspended = vec!["checkpointer (PID 7)".to_owned()]),
         ("a standby cluster does not stream", Critical, |f| { become_standby_cluster(f); postgres(f, 0).replication_state = None; }),

@@ -1,8 +1,9 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
-use super::{Evidence, list, measurements, other_clusters, running, server};
-use crate::cluster::{Code, Condition, MemberName, Quorum, Report, Severity, Topic};
+use super::{Evidence, list, other_clusters, running, server};
+use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
 use core::net::IpAddr;
+use std::collections::BTreeSet;
 
 /// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
 const BLOCKED_MS: u64 = 4_000;
@@ -69,15 +70,20 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
 fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
     let (address, holders) = vip(evidence)?;
     let holder = *holders.first()?;
-    let blames = |report: &Report| {
-        measurements(report).is_some_and(|all| all.vip_unreachable_on.as_ref() == Some(holder))
-    };
-    let reports = evidence.reports.values().filter(|report| blames(report));
-    let observers: Vec<_> = reports.map(|report| report.member()).collect();
-    let is_critical = observers.len() > 1 || observers.len() + 1 == evidence.reports.len();
+    let failures = evidence.reports.iter().filter_map(|(name, report)| {
+        let failure = report.monitoring.vip_failure()?;
+        (failure.holder == *holder).then_some((*name, &failure.ports))
+    });
+    let (observers, ports): (Vec<&MemberName>, Vec<_>) = failures.unzip();
+    let testing = evidence
+        .reports
+        .values()
+        .filter(|report| report.monitoring.vip.is_some());
+    let is_critical = observers.len() > 1 || observers.len() + 1 >= testing.count();
     (!observers.is_empty()).then(|| {
         let text = format!(
-            "its virtual IP {address} can no longer be reached from {}",
+            "its virtual IP {address} (port {}) can no longer be reached from {}",
+            list(BTreeSet::from_iter(ports.into_iter().flatten())),
             list(observers)
         );
         Condition::new(Code::ClientLinkDown, text)

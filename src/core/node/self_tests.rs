@@ -9,6 +9,7 @@ use crate::cluster::{
     Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,
 };
 use crate::config::VipRole;
+use crate::decide::vip_reachability;
 use crate::postgres::{ServerStatus, Tablespace};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -337,7 +338,11 @@ impl SelfTester {
                 failed_ms: elapsed(since),
                 is_error: false,
             });
-        let problems: Vec<TestProblem> = checked.chain(query).collect();
+        let mut problems: Vec<TestProblem> = checked.chain(query).collect();
+        // A server that is overloaded or hangs accepts no connections either, and has other limits.
+        if !problems.iter().any(|it| Test::OF_THE_SERVER.contains(&it.test)) {
+            problems.extend(unreachable_vip(observed));
+        }
         let failed = problems
             .iter()
             .filter(|problem| problem.is_error || problem.has_failed_for(FAILED_MS));
@@ -359,6 +364,20 @@ impl SelfTester {
                 .is_some_and(|vip| vip.role == VipRole::Primary),
         }
     }
+}
+
+/// The part of [`Test::ClientLink`] that the other members run. They have already waited for a brief fault to end.
+fn unreachable_vip(observed: &Observation) -> Option<TestProblem> {
+    let failure = vip_reachability::attributed_to(&observed.config.name, observed.others())?;
+    let for_ms = failure.for_ms.max(Test::ClientLink.limit_ms(&observed.settings));
+    Some(TestProblem {
+        test: Test::ClientLink,
+        peer: None,
+        detail: "the other members cannot connect to its virtual IP".to_owned(),
+        for_ms,
+        failed_ms: for_ms,
+        is_error: false,
+    })
 }
 
 /// Whether the running server has answered since its start, and is not shutting down.

@@ -9,14 +9,11 @@ mod vip;
 
 use super::periodic::Periodic;
 use super::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{
-    Code, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings,
-};
+use matriarch_core::cluster::{Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings};
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
 use matriarch_core::node::Observation;
 use matriarch_postgres::{Postgres, Probe};
-use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -98,7 +95,7 @@ impl Monitor {
             collations: self.collations.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
             suspended: self.suspended.value().cloned().unwrap_or_default(),
-            vip_unreachable_on: self.vip.value().cloned().flatten(),
+            vip_failure: self.vip.value().cloned().flatten(),
             ..measured
         })
     }
@@ -125,10 +122,8 @@ struct Input {
     peers: Vec<(MemberName, Endpoint)>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
-    /// The other member that has the virtual IP, and that address.
-    vip_holder: Option<(MemberName, IpAddr)>,
-    /// Whether that member reports that its server and its proxy are running.
-    is_vip_served: bool,
+    /// Set while another member has the virtual IP.
+    vip: Option<vip::Target>,
     has_vip: bool,
 }
 
@@ -147,24 +142,9 @@ impl Input {
             aged.age_ms < Facts::evidence_ms(&observed.settings)
                 && *aged.report.member() != observed.config.name
         });
-        let vip_holder = others.clone().find_map(|aged| {
-            let (address, is_there) = aged.report.monitoring.vip?;
-            is_there.then(|| (aged.report.member().clone(), address))
-        });
-        let is_vip_served = others.clone().map(|aged| &aged.report).any(|report| {
-            vip_holder
-                .as_ref()
-                .is_some_and(|(holder, _)| holder == report.member())
-                && report
-                    .postgres
-                    .as_ref()
-                    .is_some_and(|it| it.state == PostgresState::Running)
-                && report
-                    .monitoring
-                    .conditions
-                    .iter()
-                    .all(|it| it.code != Code::ProxyDown)
-        });
+        let mut by_age: Vec<_> = others.clone().collect();
+        by_age.sort_by_key(|aged| aged.age_ms);
+        let vip = vip::Target::among(by_age.iter().map(|aged| &aged.report));
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
             let is_source =
@@ -190,8 +170,7 @@ impl Input {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
-            vip_holder,
-            is_vip_served,
+            vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),
             behind_upstream: probe
                 .filter(|probe| probe.is_streaming())

@@ -3,12 +3,15 @@
 //! A node that has never had a response on a port may have no access to it, and reports nothing. The first response is therefore recorded
 //! in a file, so that a restart during an outage does not hide it.
 
-use super::{Input, PAUSE_MS, SLOW_MS};
-use crate::node::periodic::Check;
-use futures_util::future::join_all;
+use super::{Input, PAUSE_MS};
+use crate::node::periodic::{Change, Check};
+use futures_util::future::{join_all, select_ok};
 use matriarch_base::{clock, durable};
-use matriarch_core::cluster::{Failure, MemberName, Moment, transient};
+use matriarch_core::cluster::{
+    Code, Failure, MemberName, Moment, PostgresState, Report, VipFailure, transient,
+};
 use matriarch_core::config::{Config, VipRole};
+use matriarch_core::decide::vip_reachability::{Attempt, Reachability};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -20,70 +23,139 @@ use tokio::net::TcpStream;
 /// The file in the Raft directory that lists the addresses and ports that have responded.
 const FILE: &str = "vip-reached";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const CONFIRMING_FAILURES: u32 = 3;
+/// A connection without a response is repeated at these times within that timeout, so that packet loss does not fail an attempt, ms.
+const REPEATS_MS: [u64; 4] = [0, 200, 400, 600];
+/// The pause after a failure that is not confirmed yet, ms.
+const CONFIRM_MS: u64 = 100;
+/// The interval of testing the clients' ports, ms. Servers count and may log those connections, so usually the REST API's port stands in.
+const CLIENTS_MS: u64 = 10_000;
+
+/// The virtual IP on another member.
+pub(super) struct Target {
+    holder: MemberName,
+    address: IpAddr,
+    /// Whether the holder reports that its server and its proxy are running.
+    is_served: bool,
+    /// The hosts of the remaining members, in the network of that address if they have one there.
+    others: Vec<String>,
+}
+
+impl Target {
+    /// `reports` begin with the most recent, because the last report of a failed member may still claim the address.
+    pub(super) fn among<'a>(reports: impl Iterator<Item = &'a Report> + Clone) -> Option<Self> {
+        let (holder, address) = reports.clone().find_map(|report| {
+            let (address, is_there) = report.monitoring.vip?;
+            is_there.then_some((report, address))
+        })?;
+        let host = |report: &Report| {
+            let networks = report
+                .monitoring
+                .measurements
+                .iter()
+                .flat_map(|all| all.networks.iter().flatten());
+            let own = networks
+                .filter_map(|network| network.parse::<ipnet::IpNet>().ok())
+                .find(|network| network.contains(&address) && network.addr() != address);
+            own.map(|network| network.addr().to_string())
+                .or_else(|| Some(report.info.postgres.as_ref()?.host.clone()))
+        };
+        Some(Self {
+            holder: holder.member().clone(),
+            address,
+            is_served: holder
+                .postgres
+                .as_ref()
+                .is_some_and(|it| it.state == PostgresState::Running)
+                && holder
+                    .monitoring
+                    .conditions
+                    .iter()
+                    .all(|it| it.code != Code::ProxyDown),
+            others: reports
+                .filter(|it| it.member() != holder.member())
+                .filter_map(host)
+                .collect(),
+        })
+    }
+}
 
 #[derive(Default)]
 pub(super) struct VipReachability {
-    /// The holder that was tested last. Its result remains while there is no other, because an election uses it then.
-    tested: Option<(MemberName, IpAddr)>,
-    blamed: Option<MemberName>,
-    failures: u32,
-    /// When the clients' ports are tested next. Servers count and may log those connections, so usually the REST API's port stands in.
+    found: Reachability,
     clients_due: Moment,
 }
 
 impl Check for VipReachability {
     type Input = Input;
-    /// The member on which the address can no longer be reached.
-    type Value = Option<MemberName>;
+    type Value = Option<VipFailure>;
     const SUBJECT: &str = "the virtual IP";
     const DEADLINE_MS: u64 = 30_000;
 
+    fn compare(before: &Input, now: &Input) -> Change {
+        let [before, now] = [before, now].map(|input| input.vip.as_ref().map(|it| &it.holder));
+        if before == now {
+            Change::Irrelevant
+        } else {
+            Change::Urgent
+        }
+    }
+
     fn pause_ms(&self) -> u64 {
-        PAUSE_MS
+        if self.found.is_failing() && self.found.failure().is_none() {
+            CONFIRM_MS
+        } else {
+            PAUSE_MS
+        }
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
-        if input.has_vip {
-            *self = Self::default();
+        match &input.vip {
+            _ if input.has_vip => *self = Self::default(),
+            Some(target) => self.attempt(target, &input.config).await?,
+            None => self.found.interrupt(),
         }
-        let Some((holder, address)) = input.vip_holder.clone() else {
-            return Ok(self.blamed.clone());
-        };
-        if self.tested != input.vip_holder {
-            *self = Self {
-                tested: input.vip_holder.clone(),
-                ..Self::default()
-            };
+        if self.found.is_undecided() {
+            return Err(transient!("it has not reached the virtual IP yet"));
         }
-        let api = port_of(&input.config.restapi.listen);
-        let mut clients = Vec::new();
-        if input.is_vip_served && (self.failures > 0 || clock::now() >= self.clients_due) {
-            clients = client_ports(&input.config);
-            self.clients_due = clock::now().plus(SLOW_MS);
+        Ok(self.found.failure().cloned())
+    }
+}
+
+impl VipReachability {
+    async fn attempt(&mut self, target: &Target, config: &Config) -> Result<(), Failure> {
+        let (at, address) = (clock::now(), target.address);
+        let is_failing = self.found.is_failing();
+        let is_complete = target.is_served
+            && (is_failing || at >= self.clients_due || !self.found.has_reached(&target.holder));
+        let mut clients = BTreeSet::new();
+        if is_complete {
+            clients = client_ports(config);
+            self.clients_due = at.plus(CLIENTS_MS);
         }
-        let attempts: Vec<_> = clients
-            .iter()
-            .chain(&api)
-            .map(|port| connect(address, *port, Some(*port) == api))
-            .collect();
-        let responding: BTreeSet<u16> = join_all(attempts).await.into_iter().flatten().collect();
-        let file = input.config.raft.data_dir.join(FILE);
-        let reached = responding.clone();
+        let api = port_of(&config.restapi.listen);
+        let hosts = [address.to_string()];
+        let others = if is_failing { &target.others[..] } else { &[] };
+        let (reached, elsewhere) = tokio::join!(
+            responding(&hosts, &clients, api),
+            responding(others, &clients, api)
+        );
+        // No client needs the REST API, so its port counts only if nothing responds.
+        let mut lost = &clients - &reached;
+        lost.extend(api.filter(|_| reached.is_empty()));
+        let file = config.raft.data_dir.join(FILE);
         let known = tokio::task::spawn_blocking(move || {
             remember(&file, address, reached)
                 .map_err(|why| transient!("could not access {}: {why}", file.display()))
         });
         let known = known.await.map_err(Failure::transient)??;
-        let is_lost = |port: &u16| known.contains(port) && !responding.contains(port);
-        let has_failed = responding.is_empty() || clients.iter().any(is_lost);
-        self.failures = if has_failed {
-            self.failures.saturating_add(1)
-        } else {
-            0
-        };
-        self.blamed = (!known.is_empty() && self.failures >= CONFIRMING_FAILURES).then_some(holder);
-        Ok(self.blamed.clone())
+        self.found.record(Attempt {
+            at,
+            holder: target.holder.clone(),
+            lost: &lost & &known,
+            is_complete,
+            elsewhere: (!target.others.is_empty()).then_some(elsewhere),
+        });
+        Ok(())
     }
 }
 
@@ -92,7 +164,7 @@ fn port_of(listen: &str) -> Option<u16> {
 }
 
 /// The ports on which writers use the virtual IP.
-fn client_ports(config: &Config) -> Vec<u16> {
+fn client_ports(config: &Config) -> BTreeSet<u16> {
     let is_on_primary = config.vip.as_ref().is_none_or(|vip| vip.role == VipRole::Primary);
     let server = config
         .postgresql
@@ -103,15 +175,33 @@ fn client_ports(config: &Config) -> Vec<u16> {
     server.into_iter().chain(proxy).collect()
 }
 
+/// The ports that respond on any of these hosts.
+async fn responding(hosts: &[String], clients: &BTreeSet<u16>, api: Option<u16>) -> BTreeSet<u16> {
+    let mut attempts = Vec::new();
+    for host in hosts {
+        attempts.extend(
+            clients
+                .iter()
+                .chain(&api)
+                .map(|port| connect(host, *port, Some(*port) == api)),
+        );
+    }
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
 /// Returns the port if a connection is accepted. The REST API need not listen on this address, so it may also refuse.
-async fn connect(address: IpAddr, port: u16, may_refuse: bool) -> Option<u16> {
-    let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port)))
-        .await
-        .ok()?;
-    result
-        .err()
-        .is_none_or(|why| may_refuse && why.kind() == ErrorKind::ConnectionRefused)
-        .then_some(port)
+async fn connect(host: &str, port: u16, may_refuse: bool) -> Option<u16> {
+    let attempts = REPEATS_MS.map(|delay_ms| {
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            match TcpStream::connect((host, port)).await {
+                Err(why) if !may_refuse || why.kind() != ErrorKind::ConnectionRefused => Err(why),
+                _ => Ok(()),
+            }
+        })
+    });
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, select_ok(attempts)).await;
+    matches!(result, Ok(Ok(_))).then_some(port)
 }
 
 /// Records that these ports have responded, and returns all that ever have at this address; blocking.
