@@ -268,10 +268,17 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
         None => None,
     };
     view.fresh_report(name).is_none().then_some(())?;
+    // Without a Raft leader all reports grow old, also that of a voter which this node still hears.
+    let raft = &view.facts.raft;
+    let is_heard = !view.facts.is_fresh(view.now)
+        && [raft.id, member.info.raft_id]
+            .iter()
+            .all(|id| raft.voter_ids.contains(id))
+        && !raft.silent_voters.contains(&name.0);
     Some(object([json!({
         "name": name.as_str(),
         "role": if view.leads(name) { leader_word(view.facts) } else { "replica" },
-        "state": "unreachable",
+        "state": if is_heard { "unknown" } else { "unreachable" },
         "site": member.info.site,
         "api_url": member.info.api_url,
         "host": endpoint.host,

@@ -41,7 +41,12 @@ impl<'a> View<'a> {
         let state = &self.facts.state;
         let holds = state.primacy.holder() == Some(name);
         let is_there = || self.facts.is_fresh(self.now) && self.fresh_report(name).is_some();
-        holds && (state.pause.is_on() || is_there())
+        // A daemon that has just started receives the members' reports before the entries that it has missed.
+        let is_replaced = self.facts.members.iter().any(|aged| {
+            aged.report.member() != name
+                && matches!(aged.report.epoch_claim, EpochClaim::Holding { epoch } if epoch > state.epoch)
+        });
+        holds && !is_replaced && (state.pause.is_on() || is_there())
     }
 
     /// Whether this node leads a standby cluster.

@@ -212,6 +212,7 @@ impl Responses {
             "GET /procedures" if !self.procedures.is_empty() => (200, self.procedures.remove(0).to_string()),
             "GET /history" => (200, self.history.to_string()),
             "GET /patroni" => (200, self.status(received.node).to_string()),
+            "GET /status" => (404, "{}".to_owned()),
             what if what.starts_with("GET ") => (503, "{}".to_owned()),
             _ => {
                 self.received.push(received);

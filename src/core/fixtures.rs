@@ -260,13 +260,7 @@ fn measurements() -> Measurements {
         ..ServerMeasurements::default()
     };
     Measurements {
-        networks: None,
-        vip_failure: None,
-        set_aside: Vec::new(),
-        suspended: Vec::new(),
-        shared_settings: Default::default(),
-        outdated: Vec::new(),
-        installed_majors: None,
+        installation: Some(Default::default()),
         version: "0.1.0".to_owned(),
         volumes: [(
             "/srv/pg".to_owned(),
@@ -279,7 +273,7 @@ fn measurements() -> Measurements {
         server: Some(server),
         collations: Some(Default::default()),
         replication_errors: Some(Default::default()),
-        error: None,
+        ..Measurements::default()
     }
 }
 

@@ -302,12 +302,9 @@ impl ClusterRequests {
             ClusterRequest::Add { member } => Ok(membership::add(state, member)),
             ClusterRequest::CancelSwitchover => switchover::cancel(state),
             ClusterRequest::CancelProcedure(id)
-                if state
-                    .switchover
-                    .as_ref()
-                    .is_some_and(|asked| asked.asked == *id && asked.under_way.is_none()) =>
+                if state.switchover.as_ref().is_some_and(|asked| asked.asked == *id) =>
             {
-                switchover::cancel(state)
+                with_reports(&|view| switchover::cancel_pending(view))
             }
             ClusterRequest::CancelProcedure(id) => {
                 with_reports(&|view| Ok(procedure::cancel(view, *id)?.into()))

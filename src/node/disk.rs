@@ -4,7 +4,7 @@
 use matriarch_core::cluster::{Failure, Usage, transient};
 use matriarch_core::node::{DiskCheck, DiskUse};
 use matriarch_postgres::{self as postgres, Tablespace};
-use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::sys::statvfs::{FsFlags, Statvfs, statvfs};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -19,6 +19,8 @@ const RUNNING_NEEDS: u64 = 2 * MIB;
 const START_NEEDS: u64 = 24 * MIB;
 /// Free space with which a full disk counts as usable again, bytes; with less it would be full again within a minute.
 const RETURN_NEEDS: u64 = 48 * MIB;
+/// One free inode is required for this much of that space, bytes.
+const BYTES_PER_INODE: u64 = 64 << 10;
 /// WAL that waits for the archiver counts as the cause of a full disk from this size on, or from a tenth of the disk, bytes.
 const BACKLOG: u64 = 1_024 * MIB;
 
@@ -82,10 +84,11 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
     })
 }
 
-/// The space of each file system that holds one of these directories, by the first of them. Blocks while a disk does not answer.
-pub fn usage(dirs: &[PathBuf]) -> Result<BTreeMap<String, Usage>, Failure> {
+/// The space of each file system that holds one of these directories, by the first of them, and the inodes of those that have used more
+/// than half. Blocks while a disk does not answer.
+pub fn usage(dirs: &[PathBuf]) -> Result<[BTreeMap<String, Usage>; 2], Failure> {
     let mut visited = Vec::new();
-    let mut all = BTreeMap::new();
+    let [mut all, mut inodes] = [BTreeMap::new(), BTreeMap::new()];
     for dir in dirs {
         let stat = statvfs(nearest(dir))
             .map_err(|why| transient!("could not read the free space of {}: {why}", dir.display()))?;
@@ -99,9 +102,23 @@ pub fn usage(dirs: &[PathBuf]) -> Result<BTreeMap<String, Usage>, Failure> {
                 .saturating_mul(stat.fragment_size());
             let limit = used.saturating_add(stat.blocks_available().saturating_mul(stat.fragment_size()));
             all.insert(dir.display().to_string(), Usage { used, limit });
+            inodes.extend(
+                inode_usage(&stat)
+                    .filter(|it| it.percent() > 50)
+                    .map(|it| (dir.display().to_string(), it)),
+            );
         }
     }
-    Ok(all)
+    Ok([all, inodes])
+}
+
+/// `None` if the file system does not count its inodes, like Btrfs.
+fn inode_usage(stat: &Statvfs) -> Option<Usage> {
+    let limit = stat.files();
+    (limit > 0).then(|| Usage {
+        used: limit.saturating_sub(stat.files_available()),
+        limit,
+    })
 }
 
 fn nearest(dir: &Path) -> &Path {
@@ -117,6 +134,9 @@ fn check_dir(dir: &Path, need: DiskUse) -> Result<(), Failure> {
         _ => stat.blocks_available().saturating_mul(stat.fragment_size()),
     };
     check_space(left, stat.flags().contains(FsFlags::ST_RDONLY), need)?;
+    if let Some(inodes) = inode_usage(&stat).filter(|it| it.free() < required_bytes(need) / BYTES_PER_INODE) {
+        return Err(transient!("is full ({} inodes left)", inodes.free()));
+    }
     if need == DiskUse::KeepRunning {
         return Ok(());
     }
@@ -133,13 +153,16 @@ fn full(left: u64) -> Failure {
     transient!("is full ({} MB left)", left / MIB)
 }
 
-fn check_space(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
-    let required = match need {
+fn required_bytes(need: DiskUse) -> u64 {
+    match need {
         DiskUse::KeepRunning => RUNNING_NEEDS,
         DiskUse::Start => START_NEEDS,
         DiskUse::Rejoin => RETURN_NEEDS,
-    };
-    match (read_only, left < required) {
+    }
+}
+
+fn check_space(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
+    match (read_only, left < required_bytes(need)) {
         (true, _) => Err(Failure::permanent(READ_ONLY)),
         (_, true) => Err(full(left)),
         _ => Ok(()),

@@ -8,7 +8,7 @@
 
 use matriarch_base::clock;
 use matriarch_core::backoff::Backoff;
-use matriarch_core::cluster::{Moment, Settings, Timeline};
+use matriarch_core::cluster::{Lsn, Moment, Settings, Timeline};
 use matriarch_core::node::Probed;
 use matriarch_guard::GuardState;
 use matriarch_postgres::{Postgres, PostgresError, Probe, ServerStatus, Session, retain_memory};
@@ -28,6 +28,8 @@ const LATE: Duration = Duration::from_secs(1);
 const LOST: Duration = Duration::from_secs(30);
 /// Interval of checks how far back the server's WAL reaches, ms.
 const OLDEST_EVERY_MS: u64 = 5_000;
+/// Interval of checks which segment a server that is not consistent yet waits for, ms.
+const RECOVERY_EVERY_MS: u64 = 3_000;
 /// Time from the first answer to the first renewal of the spare connections, and the interval of further ones, ms.
 const FIRST_LOGIN_MS: u64 = 2_000;
 const LOGIN_INTERVAL_MS: u64 = 30_000;
@@ -98,6 +100,20 @@ async fn restored_timeline(postgres: &Postgres, probe: &Probe) -> Option<Timelin
     tokio::time::timeout(LATE, reading).await.ok()?.ok()?.ok()?
 }
 
+/// Updates [`Probed::awaited_wal`]. Each retry first reads an earlier segment again if a record spans both.
+async fn watch_recovery(
+    postgres: &Postgres,
+    before: Option<(Lsn, Moment)>,
+    now: Moment,
+) -> Option<(Lsn, Moment)> {
+    let postgres = postgres.clone();
+    let reading = tokio::task::spawn_blocking(move || postgres.recovery_segment());
+    let (segment, is_awaited) = tokio::time::timeout(LATE, reading).await.ok()?.ok()??;
+    before
+        .filter(|(known, _)| segment < *known || segment == *known && is_awaited)
+        .or(is_awaited.then_some((segment, now)))
+}
+
 /// Probes the postmaster that `postmaster` names, until its sender is dropped.
 pub async fn run(
     postgres: Postgres,
@@ -110,6 +126,7 @@ pub async fn run(
     let mut asked_at = Moment(0);
     let mut pause_ms = STARTING.first_ms;
     let mut login_at = Moment(0);
+    let mut recovery_at = Moment(0);
     let mut asking = None;
     let mut files = Files::default();
     loop {
@@ -130,6 +147,7 @@ pub async fn run(
         if !same {
             asked_at = now;
             login_at = now.plus(FIRST_LOGIN_MS);
+            recovery_at = now.plus(RECOVERY_EVERY_MS);
             asking = None;
             files = Files::default();
         }
@@ -158,6 +176,11 @@ pub async fn run(
         {
             probe.timeline = restored_timeline(&postgres, probe).await.or(probe.timeline);
         }
+        let mut awaited_wal = before.awaited_wal.filter(|_| same && before.probe.is_none());
+        if answer.is_none() && status == Some(ServerStatus::Starting) && now >= recovery_at {
+            recovery_at = now.plus(RECOVERY_EVERY_MS);
+            awaited_wal = watch_recovery(&postgres, awaited_wal, now).await;
+        }
         let next = match answer {
             Some(probe) => Probed {
                 postmaster: pid,
@@ -169,6 +192,7 @@ pub async fn run(
             },
             None => Probed {
                 asked_at,
+                awaited_wal,
                 ..before.unanswered(pid, status, clock::now())
             },
         };

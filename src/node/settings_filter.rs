@@ -142,6 +142,43 @@ impl SettingsFilter {
         effective
     }
 
+    /// Tests a start beside the running server, and changes nothing. The inner result has the parameters that a start would revert and
+    /// that are not reported yet, or why the server would not start even then.
+    ///
+    /// # Errors
+    /// The test could not be made.
+    pub(super) async fn try_restart(
+        &self,
+        mut effective: Effective,
+    ) -> Result<Result<Vec<String>, Failure>, Failure> {
+        let (last, reported) = {
+            let checked = self.checked.lock().await;
+            effective.leave_out(&checked.refused);
+            (checked.last.clone().unwrap_or_default(), checked.waits.clone())
+        };
+        let filter = self.clone();
+        let trial = tokio::task::spawn_blocking(move || filter.trial(&effective)).await;
+        let parameters = trial.map_err(Failure::transient)?.parameters;
+        match self
+            .postgres
+            .start_check()
+            .restart(parameters, &last.parameters)
+            .await
+        {
+            Ok(refused) => Ok(Ok(refused
+                .into_iter()
+                .map(|it| it.name)
+                .filter(|name| !reported.contains(name))
+                .collect())),
+            Err(PostgresError::Program { why, .. } | PostgresError::Misconfigured(why)) => {
+                Ok(Err(Failure::Permanent(why)))
+            }
+            Err(why) => Err(Failure::Transient(format!(
+                "could not test a start of PostgreSQL: {why}"
+            ))),
+        }
+    }
+
     /// The settings that a server would read.
     fn trial(&self, effective: &Effective) -> Trial {
         let mut parameters = effective.parameters.clone();

@@ -68,6 +68,54 @@ impl Version {
     }
 }
 
+/// The binaries that are installed now, compared with a running server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Installed {
+    /// Their `server_version_num`; `None` if one is missing, or the server cannot be executed.
+    pub version: Option<u32>,
+    /// Whether the file that the postmaster runs is known to have been replaced or removed.
+    pub is_replaced: bool,
+}
+
+impl crate::Postgres {
+    /// Examines the installed binaries; blocking.
+    pub fn installed(&self, postmaster: i32) -> Installed {
+        let running = fs::read_link(format!("/proc/{postmaster}/exe"));
+        Installed {
+            version: self.installed_version().ok().map(|version| version.num),
+            is_replaced: running.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")),
+        }
+    }
+
+    fn installed_version(&self) -> Result<Version, PostgresError> {
+        let (dir, names) = (&self.binaries().dir, &self.binaries().names);
+        match missing(dir, names) {
+            Some(program) => Err(PostgresError::Misconfigured(format!(
+                "{} is missing",
+                program_path(dir, names, program).display()
+            ))),
+            None => version(&program_path(dir, names, "postgres")),
+        }
+    }
+
+    /// Checks what a start needs and a trial without the data does not show; blocking.
+    pub(crate) fn check_installation(&self) -> Result<(), PostgresError> {
+        self.installed_version()
+            .map_err(|why| PostgresError::Misconfigured(why.to_string()))?;
+        let dir = self.data_dir();
+        let mode = fs::metadata(dir)
+            .map_err(PostgresError::file("examine the directory", dir))?
+            .mode();
+        if mode & 0o027 != 0 {
+            return Err(PostgresError::Misconfigured(format!(
+                "the permissions of {} must be 0700 or 0750",
+                dir.display()
+            )));
+        }
+        Ok(())
+    }
+}
+
 /// File names of binaries that are not called as PostgreSQL calls them.
 type Names = BTreeMap<String, String>;
 

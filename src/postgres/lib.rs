@@ -62,6 +62,7 @@ mod upgrade;
 mod wal;
 
 pub use backup::{BackupCopy, Repository, Stanza, has_pgbackrest};
+pub use binaries::Installed;
 pub use binaries::{PROGRAMS, Version};
 pub use conf::hba::{ClientRules, HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};

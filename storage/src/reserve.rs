@@ -20,10 +20,13 @@ const MARGIN: u64 = 256 << 10;
 const LOW: u64 = 64 << 20;
 /// Bytes allocated beyond the end of the log: two of sled's segments.
 const AHEAD: u64 = 1 << 20;
+/// The number of empty files in the directory `reserve.inodes`, and the free inodes that are provided for a write.
+const INODES: u64 = 24;
+const INODE_MARGIN: u64 = 4;
 
 /// A preallocated file in the directory of a store. It is shortened right before a write that would not fit, and only by what
 /// that write needs, because the program that filled the disk may take whatever else is released. It grows again as soon as
-/// space is free.
+/// space is free. Some empty files do the same for inodes.
 ///
 /// This is best effort: another program can take the space between its release and the write, which then fails as it would
 /// without a reserve.
@@ -97,6 +100,22 @@ impl Reserve {
             file.sync_all()?;
         } else if target > size {
             posix_fallocate(&file, 0, target.cast_signed())?;
+        }
+        self.adjust_inodes(&file)
+    }
+
+    fn adjust_inodes(&self, file: &File) -> io::Result<()> {
+        let stat = fstatvfs(file)?;
+        let (dir, free) = (self.0.with_extension("inodes"), stat.files_available());
+        let files = (0..INODES).map(|number| dir.join(number.to_string()));
+        if stat.files() > 0 && free < INODE_MARGIN {
+            let kept = files.filter(|path| path.exists());
+            (free..INODE_MARGIN)
+                .zip(kept)
+                .try_for_each(|(_, path)| std::fs::remove_file(path))?;
+        } else if free > 4 * INODES && !dir.join("0").exists() {
+            std::fs::create_dir_all(&dir)?;
+            files.rev().try_for_each(|path| File::create(path).map(drop))?;
         }
         Ok(())
     }

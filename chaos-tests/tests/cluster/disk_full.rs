@@ -216,3 +216,18 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
     );
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_without_free_inodes_counts_as_full() {
+    let Some(cluster) = with_disks(Some("quorum")).await else {
+        return;
+    };
+    let old = cluster.await_converged(RETURN_S).await;
+    let observer = cluster.others(old)[0];
+    let filler = cluster.nodes[old].data_dir().with_file_name("filler");
+    disk::use_up_inodes(&filler);
+    cluster.await_primary(60, |i| i != old).await;
+    await_disk_condition(&cluster, old, observer, "inodes left").await;
+    std::fs::remove_dir_all(filler).unwrap();
+    cluster.await_converged(RETURN_S).await;
+}

@@ -31,6 +31,7 @@ mod identity;
 mod impaired;
 mod init_certificates;
 mod interrupted_copies;
+mod latent;
 mod locked_out;
 mod members;
 mod operator;

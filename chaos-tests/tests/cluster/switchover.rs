@@ -294,7 +294,7 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     let at = at.await.expect("a time");
     let body = format!(r#"{{"leader": "{}", "scheduled_at": "{at}"}}"#, node.name);
     assert_eq!(node.rest.request("POST", "/switchover", &body).await.0, 202);
-    // While it waits for its checkpoint, it can no longer be canceled.
+    // While it waits for its checkpoint, it can still be canceled.
     let checkpointer = node.postgres.checkpointer_pid();
     processes::freeze(checkpointer);
     let has_begun = async || node.log().contains("starting switchover");
@@ -302,10 +302,29 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     let listed: serde_json::Value =
         serde_json::from_str(&cluster.get_latest(old, "/procedures").await).unwrap();
     let path = format!("/procedures/{}", listed["procedures"][0]["id"]);
+    assert!(
+        cluster
+            .get_latest(old, "/status")
+            .await
+            .contains("is in progress")
+    );
     let (_, text) = node.rest.request("DELETE", &path, "").await;
-    assert!(text.contains("has begun and cannot be canceled"), "{text}");
+    assert!(text.contains("switchover canceled"), "{text}");
+    assert!(
+        !cluster
+            .get_latest(old, "/status")
+            .await
+            .contains("is in progress")
+    );
     processes::thaw(checkpointer);
-    cluster.await_primary(FAILOVER_S, |i| i != old).await;
+    node.postgres.sql("CHECKPOINT").await.unwrap();
+    cluster.switch_over(old, cluster.others(old)[0]).await;
+    assert_eq!(
+        node.log()
+            .matches("stopping PostgreSQL for the switchover")
+            .count(),
+        1
+    );
     cluster.await_converged(RETURN_S).await;
 }
 

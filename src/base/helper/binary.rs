@@ -1,6 +1,9 @@
 //! The installed `matriarch` binary, which a package update replaces while processes still run the old one.
 
+use crate::clock;
+use matriarch_core::cluster::Moment;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -19,14 +22,32 @@ pub fn installed_binary() -> io::Result<&'static Path> {
     Ok(PATH.get_or_init(|| named.unwrap_or(running)))
 }
 
-/// Whether a process runs another file than the installed binary; blocking. False if it has exited, or if the kernel does not show
-/// its binary, as is the case with file capabilities.
+/// Whether a process runs another file than the installed binary; blocking. False if it has exited.
 pub fn is_outdated(pid: i32) -> io::Result<bool> {
     match std::fs::read_link(format!("/proc/{pid}/exe")) {
         Ok(running) => Ok(!installed_binary()?
             .canonicalize()
             .is_ok_and(|installed| installed == running)),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(false),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        // The kernel does not show the binary of a process that has file capabilities.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => predates(pid, installed_binary()?),
         Err(error) => Err(error),
     }
+}
+
+/// Whether a file, or the link to it, has changed since a process started.
+fn predates(pid: i32, file: &Path) -> io::Result<bool> {
+    /// The start time is field 22, which is the 20th after the name. Linux reports it in hundredths of a second.
+    const FIELD: usize = 19;
+    const TICK_MS: u64 = 10;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let ticks = stat
+        .rsplit_once(')')
+        .and_then(|(_, rest)| rest.split_whitespace().nth(FIELD)?.parse::<u64>().ok());
+    let started = Moment((ticks.ok_or(ErrorKind::InvalidData)? + 2) * TICK_MS);
+    let (age_ms, wall_ms) = (clock::now().since(started), clock::wall_ms());
+    Ok([file.metadata()?, file.symlink_metadata()?].iter().any(|meta| {
+        let changed_ms = (meta.ctime() * 1_000 + meta.ctime_nsec() / 1_000_000).unsigned_abs();
+        (wall_ms.saturating_sub(age_ms)..=wall_ms).contains(&changed_ms)
+    }))
 }

@@ -91,6 +91,7 @@ codes! {
     ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung";
     DiskFailing "disk-failing" Writes Warning "check that disk and the kernel log of the member; for the primary, `matriarch explain` shows why it has not been replaced";
     ClientLinkDown "client-link-down" Writes Warning "check the cable, the switch port, the VLAN and the firewall of the virtual IP's interface";
+    DatabaseUnusable "database-unusable" Writes Warning "install the locale or library that the database needs there";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";
@@ -106,6 +107,9 @@ codes! {
     RaftLinkDown "raft-link-down" Failover Warning "check the firewalls and the network between these members";
     PostgresDown "postgres-down" Failover Warning "check the member's log";
     NotPromotable "not-promotable" Failover Warning "run `matriarch explain`";
+    CannotStart "cannot-start" Failover Critical "repair the installation or the configuration there, and do not stop that server before";
+    CannotArchive "cannot-archive" Failover Warning "configure archiving in the same way on all members, and not with ALTER SYSTEM";
+    LibraryMissing "library-missing" Failover Warning "install the extension's package there, or drop the extension";
     NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";
     Paused "paused" Failover Warning "run `matriarch resume` after the maintenance";
     LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser or pg_hba.conf, and run `matriarch reload`";
@@ -127,6 +131,7 @@ codes! {
     ReplicationLag "replication-lag" Durability Warning "check the network, the standby's disk, and queries that delay replay";
     ReplayPaused "replay-paused" Durability Warning "run SELECT pg_wal_replay_resume() there";
     ArchiveFailing "archive-failing" Durability Critical "check archive_command and the primary's PostgreSQL log";
+    ArchivingCeased "archiving-ceased" Durability Critical "configure archiving on all members, and take a base backup; if you want no archive, set archive_mode to off with `matriarch edit-config`";
     ArchiveIncomplete "archive-incomplete" Durability Critical "check the archive, and take a base backup";
     RepositoryUnusable "repository-unusable" Durability Warning "check backup.repository and its storage";
     BackupSuspended "backup-suspended" Durability Critical "run `matriarch backup resume` once the original cluster is gone, or set another backup.stanza";

@@ -56,8 +56,8 @@ pub use local_observations::{
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
-    ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, SetAside,
-    Usage, VipFailure,
+    ArchiverStatus, Archiving, Collations, Installation, Measurements, Monitoring, PgbouncerStatus,
+    ServerMeasurements, SetAside, Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

@@ -1,4 +1,4 @@
-//! What a member reports for the health model. Apart from the collations, the round trips and the virtual IP, no failover depends on it.
+//! What a member reports for the health model. Elections use it to prefer a sound member, but their safety does not depend on it.
 
 use super::backup::RepositoryStatus;
 use super::condition::Condition;
@@ -32,6 +32,26 @@ pub struct Monitoring {
 }
 
 impl Monitoring {
+    /// See [`Measurements::collations`].
+    pub fn collations(&self) -> Option<&Collations> {
+        self.measurements.as_ref()?.collations.as_ref()
+    }
+
+    /// See [`Measurements::installation`].
+    pub fn installation(&self) -> Option<&Installation> {
+        self.measurements.as_ref()?.installation.as_ref()
+    }
+
+    /// See [`Installation::start_error`].
+    pub fn start_error(&self) -> Option<&String> {
+        self.installation()?.start_error.as_ref()
+    }
+
+    /// See [`ServerMeasurements::archiving`].
+    pub fn archiving(&self) -> Option<Archiving> {
+        self.measurements.as_ref()?.server.as_ref()?.archiving
+    }
+
     /// See [`Measurements::vip_failure`].
     pub fn vip_failure(&self) -> Option<&VipFailure> {
         self.measurements.as_ref()?.vip_failure.as_ref()
@@ -67,6 +87,11 @@ pub struct Measurements {
     pub outdated: Vec<String>,
     /// The space in bytes of each file system that the node writes to, by one of its directories.
     pub volumes: BTreeMap<String, Usage>,
+    /// The inodes of those that count them and have used more than half.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub inodes: BTreeMap<String, Usage>,
+    /// `None` until a start of the running server has been tested, and from version 0.9.0.
+    pub installation: Option<Installation>,
     /// `None` while the running server has not answered.
     pub server: Option<ServerMeasurements>,
     /// `None` until the databases of the running server have been read.
@@ -90,6 +115,37 @@ pub struct Measurements {
     /// The suspended processes of its server, such as `checkpointer (PID 4711)`; a few at most.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<String>,
+}
+
+/// What a restart of the running server would lead to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Installation {
+    /// The `server_version_num` of the installed binaries, if they are not those that the server runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<u32>,
+    /// Why the server would not start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_error: Option<String>,
+    /// The parameters whose new values would have to be reverted for a start.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub invalid_parameters: Vec<String>,
+}
+
+/// Whether a server archives WAL when it is primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Archiving {
+    /// It is configured to.
+    On,
+    /// It is configured to, but the shell does not find the program of its `archive_command`.
+    ProgramMissing,
+    /// It does not.
+    Off,
+    /// It does not, although the cluster did and no change of the node file or the dynamic configuration explains that.
+    Ceased,
+    /// A state of a newer version.
+    #[serde(other)]
+    Other,
 }
 
 /// A member's lasting failure to connect to the virtual IP.
@@ -159,6 +215,10 @@ pub struct ServerMeasurements {
     pub upstream_stalled_ms: u64,
     /// `None` while `archive_mode` is off.
     pub archiver: Option<ArchiverStatus>,
+    /// `None` from version 0.9.0.
+    pub archiving: Option<Archiving>,
+    /// `None` from version 0.9.0.
+    pub parameters: Option<crate::config::UnmanagedParameters>,
     /// Slots whose WAL was removed.
     pub lost_slots: Vec<String>,
     /// The inactive slot that retains the most WAL, with the bytes.
@@ -193,7 +253,7 @@ pub struct ArchiverStatus {
     pub last: Option<String>,
 }
 
-/// The collations on which the databases and their indexes depend.
+/// What the databases need of the machine, mainly the collations on which their indexes depend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Collations {
@@ -201,6 +261,15 @@ pub struct Collations {
     pub orders: BTreeMap<String, String>,
     /// Describes one whose library has another version than the catalog has recorded.
     pub changed_version: Option<String>,
+    /// The databases that the server cannot open or sort in, with its error; a few at most.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unusable: BTreeMap<String, String>,
+    /// Whether that has lasted so long that the other members would have noticed the same defect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lasting: bool,
+    /// The shared libraries that functions name and that are not installed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_libraries: BTreeSet<String>,
     /// Why a database could not be read; the other fields are then incomplete.
     pub error: Option<String>,
 }

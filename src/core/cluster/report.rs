@@ -241,6 +241,9 @@ pub struct PostgresReport {
 }
 
 impl PostgresReport {
+    /// The parameter under which `pending_restart` lists replaced binaries.
+    pub const BINARIES: &str = "server_version";
+
     /// A limit that is lowered at the next restart, and that a standby must have at least as high as its primary.
     pub fn lowered_limit(&self) -> Option<&str> {
         let is_lowered = |(name, old, new): &&(String, String, String)| {

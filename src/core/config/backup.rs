@@ -274,7 +274,21 @@ pub(super) fn from_backup(reader: &mut Reader, has_method: bool) -> Option<Recov
 }
 
 fn discards(archive_command: &str) -> bool {
-    ["", "true", NO_ARCHIVE].contains(&archive_command.trim())
+    ["", ":", "cd .", "exit 0", "true", "/usr/bin/true", NO_ARCHIVE].contains(&archive_command.trim())
+}
+
+/// The parameter by which a primary with these parameters archives WAL, and its value; `None` if it does not.
+pub fn archive_method(parameters: &BTreeMap<String, String>) -> Option<(&'static str, &str)> {
+    let is_off = |mode: &String| ["off", "false", "no", "0"].contains(&mode.to_ascii_lowercase().as_str());
+    (!parameters.get("archive_mode").is_some_and(is_off)).then_some(())?;
+    ["archive_library", "archive_command"]
+        .into_iter()
+        .find_map(|name| {
+            Some((
+                name,
+                parameters.get(name).filter(|value| !discards(value))?.as_str(),
+            ))
+        })
 }
 
 /// Whether pgBackRest's configuration file can hold this value unchanged.

@@ -71,6 +71,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod units;
+mod unmanaged;
 mod value;
 mod watchdog;
 mod yaml;
@@ -79,7 +80,7 @@ mod yaml_errors;
 pub use access::AccessRule;
 pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
-pub use backup::BackupConfig;
+pub use backup::{BackupConfig, archive_method};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{changed_commands, without_commands};
 pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective, overridden_settings};
@@ -107,6 +108,7 @@ pub use settings::{mistyped, settings};
 pub use template::NodeTemplate;
 pub use units::join as host_port;
 pub use units::{address, boolean};
+pub use unmanaged::UnmanagedParameters;
 pub use watchdog::{Watchdog, WatchdogMode};
 
 use std::collections::BTreeMap;

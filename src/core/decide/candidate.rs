@@ -1,10 +1,12 @@
 //! Promotion candidates: who may be promoted, in which order, and why each other member may not.
 //!
-//! Order: furthest WAL position, then members that pass their self-tests, then those whose daemon can log in to PostgreSQL, then those that have the logical
+//! Order: furthest WAL position, then members that pass their self-tests and have no known defect,
+//! then those whose daemon can log in to PostgreSQL, then those that have the logical
 //! slots, then those at the preferred site, then `failover_priority`, least replay lag and name.
 //! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
 use super::archive::last_free_disk;
+use super::defects::{self, Defect};
 use super::rules::healthy_epoch;
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
@@ -100,11 +102,16 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
     let replayed = postgres.and_then(|postgres| postgres.replayed);
     (
         Reverse(end),
-        (is_doubtful(view, name), locked_out),
+        (doubts(view, name), locked_out),
         preference(view, name),
         Reverse(replayed),
         name.clone(),
     )
+}
+
+/// Orders members by what speaks against them as primary, least first.
+pub(super) fn doubts(view: &View<'_>, name: &MemberName) -> (bool, Option<Defect>) {
+    (is_doubtful(view, name), defects::worst(view, name))
 }
 
 /// Whether clients might not reach this member as primary. If it cannot reach the virtual IP, that counts only in favor of another standby

@@ -22,7 +22,9 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
                 )
             }
             Some(key) => {
-                let is_unused = primary.error.is_none() && !primary.orders.contains_key(key);
+                let is_unused = primary.error.is_none()
+                    && primary.unusable.is_empty()
+                    && !primary.orders.contains_key(key);
                 (is_unused || differs(key) == Some(false)).then_some(())?;
                 // Another one may still differ.
                 let other = primary.orders.keys().find(|key| differs(key) == Some(true));
@@ -43,13 +45,7 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
 }
 
 fn measured<'a>(view: &'a View<'_>, name: &MemberName) -> Option<&'a Collations> {
-    view.fresh(name)?
-        .report
-        .monitoring
-        .measurements
-        .as_ref()?
-        .collations
-        .as_ref()
+    view.fresh(name)?.report.monitoring.collations()
 }
 
 /// Why this member is not promoted automatically, if it is for its collations.

@@ -391,7 +391,9 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     };
     let preferred = switchover::preferred(view);
     let best = candidates.iter().filter(able);
-    if let Some(best) = best.min_by_key(|candidate| Some(&candidate.member.info.name) != preferred) {
+    // Each of them has every acknowledged commit, so a defect outweighs more WAL.
+    let order = |name: &MemberName| (Some(name) != preferred, super::defects::worst(view, name));
+    if let Some(best) = best.min_by_key(|candidate| order(&candidate.member.info.name)) {
         let name = &best.member.info.name;
         if let Some(awaited) =
             awaited_at_preferred_site(view, epoch).filter(|_| !sites::is_preferred(view, name))

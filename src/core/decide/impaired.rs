@@ -12,11 +12,13 @@
 //! unsafe.
 
 use super::candidate::{candidates, is_doubtful, rank};
+use super::defects;
 use super::fence;
 use super::rules::{Verdict, propose};
 use super::switchover;
 use super::view::{View, last_lsn};
 use crate::cluster::{Act, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnderWay, Test, refusal};
+use crate::procedure::overlap::{Activity, admit};
 
 /// How long a failover waits for a primary that shows no problem to stop by itself, milliseconds.
 const STEP_DOWN_MS: u64 = 15_000;
@@ -34,7 +36,9 @@ struct Impairment {
 /// The rule `primary-impaired`.
 pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
     let (holder, epoch) = view.state.primacy.held()?;
-    let found = impairment(view)?;
+    let Some(found) = impairment(view) else {
+        return replace_unusable(view);
+    };
     let to = successor(view, found.test).ok()?.member().clone();
     let reason = format!("primary {holder} is impaired: {}; replacing it", found.detail);
     let switchover = Switchover {
@@ -44,6 +48,30 @@ pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
         ..Switchover::default()
     };
     propose(Act::RequestSwitchover(switchover), reason)
+}
+
+/// Switches over from a primary on which a database cannot be used. It may have been promoted because it had the most WAL.
+fn replace_unusable(view: &View<'_>) -> Option<Verdict> {
+    let primary = &view.holding()?.report;
+    let (database, why) = primary
+        .monitoring
+        .collations()
+        .filter(|it| it.is_lasting)?
+        .unusable
+        .first_key_value()?;
+    let is_enabled = view.settings.primary_hang_timeout_ms > 0 && !view.state.pause.is_on();
+    (is_enabled && primary.serves && view.state.switchover.is_none()).then_some(())?;
+    admit(view.state, Activity::Switchover, None).ok()?;
+    check_cooldown(view).ok()?;
+    let to = candidates(view).into_iter().find_map(|candidate| {
+        defects::has_usable_databases(&view.fresh(&candidate.name)?.report).then_some(())?;
+        switchover::choose_candidate(view, Some(&candidate.name)).ok()
+    })?;
+    let reason = format!(
+        "database {database} cannot be used on primary {}: {why}; replacing it",
+        primary.member()
+    );
+    switchover::request(view, to, reason)
 }
 
 /// Why an impaired primary is not replaced.
@@ -120,6 +148,32 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
     test == Test::ClientLink && !(is_overdue && view.state.sync.is_on())
 }
 
+fn check_cooldown(view: &View<'_>) -> Result<(), Refusal> {
+    let state = view.state;
+    let has_failed = state
+        .impaired_timeline
+        .is_some_and(|then| Some(then) == state.timeline());
+    let cooldown_ms = match view.settings.primary_hang_cooldown_ms {
+        ms if has_failed => ms.min(RETRY_MS),
+        ms => ms,
+    };
+    if state
+        .impaired_at_ms
+        .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
+    {
+        return Err(refusal!(
+            "another replacement began less than {} s ago{}. Hint: run `matriarch failover --candidate NAME`",
+            cooldown_ms / 1_000,
+            if has_failed {
+                ", and failed"
+            } else {
+                " (primary_hang_cooldown)"
+            }
+        ));
+    }
+    Ok(())
+}
+
 /// The member that replaces the primary after it has failed `test`, or why there is none.
 fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
     let state = view.state;
@@ -139,27 +193,8 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
     {
         return Err(refusal!("a {} is already in progress", switchover.word()));
     }
-    let has_failed = state
-        .impaired_timeline
-        .is_some_and(|then| Some(then) == state.timeline());
-    let cooldown_ms = match view.settings.primary_hang_cooldown_ms {
-        ms if has_failed => ms.min(RETRY_MS),
-        ms => ms,
-    };
-    if under_way.is_none()
-        && state
-            .impaired_at_ms
-            .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
-    {
-        return Err(refusal!(
-            "another replacement began less than {} s ago{}. Hint: run `matriarch failover --candidate NAME`",
-            cooldown_ms / 1_000,
-            if has_failed {
-                ", and failed"
-            } else {
-                " (primary_hang_cooldown)"
-            }
-        ));
+    if under_way.is_none() {
+        check_cooldown(view)?;
     }
     let is_sound = |report: &&Report| {
         Test::OF_A_PRIMARY.into_iter().all(|test| report.passes(test))

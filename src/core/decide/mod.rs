@@ -10,6 +10,7 @@ pub mod backoff;
 pub mod bootstrap;
 pub mod candidate;
 mod collation;
+pub mod defects;
 pub mod duty;
 pub mod fence;
 mod followers;

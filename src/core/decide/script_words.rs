@@ -50,6 +50,18 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "defect" => {
+            let all = std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
+            all.installation.get_or_insert_default().start_error =
+                (value == "start").then(|| "no binaries".to_owned());
+            let databases = all.collations.insert(Default::default());
+            databases.is_lasting = value == "locale";
+            databases.unusable.extend(
+                value
+                    .ends_with("locale")
+                    .then(|| ("shop".to_owned(), "no locale".to_owned())),
+            );
+        }
         "proxy" => {
             let down = crate::cluster::Condition::new(crate::cluster::Code::ProxyDown, "");
             report.monitoring.conditions = Vec::from_iter((value == "down").then_some(down));

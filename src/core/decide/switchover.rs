@@ -26,6 +26,7 @@
 //! state does the cluster wait for an operator.
 
 use super::candidate::{self, Candidate, candidates};
+use super::defects::{self, Defect};
 use super::fence;
 use super::rules::{Verdict, healthy_epoch, promote, propose, wait};
 use super::view::{ReceivedReport, View, streams};
@@ -243,18 +244,20 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         let received = view.fresh(name);
         epoch.is_none_or(|epoch| received.is_some_and(|received| streams(&received.report, epoch)))
     };
+    let is_unusable = |name: &MemberName| defects::worst(view, name) == Some(Defect::UnusableDatabase);
     let Some(to) = to else {
         // The primary sends the rest of its WAL before it stops, so the links and the site count more than the position.
         let mut all = candidates(view);
         all.sort_by_key(|next| {
             (
-                candidate::is_doubtful(view, &next.name),
+                candidate::doubts(view, &next.name),
                 !super::sites::is_preferred(view, &next.name),
             )
         });
         let ready = all
             .into_iter()
             .filter(|candidate| candidate.has_streamed && connected(&candidate.name))
+            .filter(|candidate| !is_unusable(&candidate.name))
             .map(|candidate| check_slots(view, &candidate.name));
         return ready.min_by_key(Result::is_err).unwrap_or_else(|| {
             let mut members = view.state.members.keys();
@@ -266,7 +269,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         });
     };
     let why = candidate::why_unfit(view, to).or_else(|| (!connected(to)).then(|| NO_STREAM.to_owned()));
-    match why {
+    match why.or_else(|| is_unusable(to).then(|| "one of its databases cannot be used".to_owned())) {
         None => check_slots(view, to),
         Some(why) => Err(NotReady {
             why: format!("{to} cannot be promoted: {why}"),

@@ -2,6 +2,7 @@
 //!
 //! The other members are assumed to do their duty: a standby promises when it is fenced, and keeps the WAL that it has reported.
 
+use super::defects::{Defect, defects};
 use super::rules::{Verdict, plan};
 use super::view::{ReceivedReport, View, last_lsn};
 use crate::cluster::apply::apply;
@@ -23,6 +24,7 @@ pub fn outage_without(
     settings: &Settings,
     reports: &BTreeMap<&MemberName, &Report>,
 ) -> Option<String> {
+    let primary = state.primacy.holder().and_then(|name| reports.get(name)).copied();
     let mut state = State {
         switchover: None,
         events: Vec::new(),
@@ -101,6 +103,14 @@ pub fn outage_without(
     }
     if state.primacy.holder().is_none_or(|holder| lost.contains(&holder)) {
         return Some("no standby could be promoted automatically".to_owned());
+    }
+    let next = state
+        .primacy
+        .holder()
+        .filter(|name| primary.is_some_and(|it| it.member() != *name));
+    let defect = next.and_then(|name| defects(reports.get(name)?, primary).pop());
+    if let Some((name, (Defect::MissingLibrary | Defect::UnusableDatabase, why))) = next.zip(defect) {
+        return Some(format!("{name} would be promoted, but {why}"));
     }
     let is_blocked = state.sync.current().is_some_and(Quorum::is_blocked);
     is_blocked.then(|| "commits would wait for a standby, because synchronous_mode_strict is on".to_owned())

@@ -1,9 +1,9 @@
 //! Is every acknowledged commit as durable as configured, and archived? Is every standby and slot still usable?
 
 use super::{Evidence, list, running, server, size};
-use crate::cluster::{ArchiverStatus, Code, Condition, Failure, PostgresReport, Report, SyncMode};
+use crate::cluster::{ArchiverStatus, Archiving, Code, Condition, Failure, PostgresReport, Report, SyncMode};
 use crate::decide::sites::is_local_standby;
-use crate::decide::sync::may_acknowledge;
+use crate::decide::sync::{is_avoided, may_acknowledge};
 
 /// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
 pub(super) const LAG: u64 = 100 << 20;
@@ -23,6 +23,9 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let mut own = Vec::new();
     if !evidence.facts.state.primacy.is_standby() {
         check_quorum(evidence, leader, &mut own);
+        own.extend((leader.monitoring.archiving() == Some(Archiving::Ceased)).then(|| {
+            Condition::new(Code::ArchivingCeased, "the cluster has archived WAL before, but this primary does not, so backups cannot be recovered to the present")
+        }));
         own.extend(
             archiver(evidence)
                 .and_then(archive_failure)
@@ -158,7 +161,7 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
     let should_count = settings.synchronous_mode == SyncMode::Quorum
         && !state.primacy.is_standby()
         && state.member(name).is_some_and(may_acknowledge)
-        && !state.collation_mismatches.contains_key(name)
+        && !is_avoided(state, report, evidence.leader())
         && !is_local_standby(state, settings, name)
         && !state.is_removed(name);
     let counts = state

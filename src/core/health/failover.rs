@@ -2,6 +2,7 @@
 
 use super::{Evidence, list, measurements, running};
 use crate::cluster::{Code, Condition, Fitness, LASTING_MS, MemberName, Report, Severity, Test, Topic};
+use crate::decide::defects::{Defect, defects};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::slots::is_promotable;
 use crate::decide::tolerance::outage_without;
@@ -66,7 +67,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         let text = format!(
             "the members are overloaded, so the lease was extended to {} s, and a failover may take \
              that long",
-            state.ttl_ms / 1_000
+            std::time::Duration::from_millis(state.ttl_ms).as_secs_f32()
         );
         found.push(Condition::new(Code::LeaseExtended, text));
     }
@@ -105,6 +106,42 @@ pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Ou
 fn prevents_prediction(condition: &Condition) -> bool {
     condition.code == Code::NoPrimary
         || condition.code.topic() == Topic::Failover && condition.severity == Severity::Critical
+}
+
+/// A condition whose effect on a failover the rules cannot predict. A loss that they expect to be survived is then unknown.
+pub(super) fn doubt<'a>(evidence: &Evidence<'_>, found: &'a [Condition]) -> Option<&'a Condition> {
+    let state = &evidence.facts.state;
+    found.iter().find(|condition| {
+        let member = condition.member.as_ref().and_then(|name| state.member(name));
+        let is_successor =
+            member.is_some_and(|it| is_promotable(it) && state.primacy.holder() != Some(&it.info.name));
+        match condition.code {
+            Code::NotMeasured | Code::ConfigurationInvalid => true,
+            Code::DiskSpaceLow => condition.severity == Severity::Critical,
+            Code::CannotArchive
+            | Code::ConfigurationMismatch
+            | Code::HbaMismatch
+            | Code::LibraryMissing
+            | Code::RepositoryUnusable => is_successor,
+            Code::DatabaseUnusable | Code::ProxyRuleUnusable | Code::PgbouncerWaiting => false,
+            code => prevents_prediction(condition) || code.topic() == Topic::Writes && is_successor,
+        }
+    })
+}
+
+/// Reports what a member lacks for the work of a primary.
+pub(super) fn check_defects(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
+    for (defect, text) in defects(report, evidence.leader()) {
+        found.push(match defect {
+            Defect::CannotStart => Condition::new(Code::CannotStart, text),
+            Defect::CannotArchive if !report.info.tags.allow_promotion() => continue,
+            Defect::CannotArchive => Condition::new(Code::CannotArchive, text),
+            Defect::MissingLibrary => Condition::new(Code::LibraryMissing, text),
+            Defect::UnusableDatabase => {
+                Condition::new(Code::DatabaseUnusable, text).critical_if(evidence.is_leader(report))
+            }
+        });
+    }
 }
 
 /// Why the loss of these members together would cause an outage.
@@ -183,13 +220,13 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
     }
 }
 
-pub(super) fn summary(outages: &Outages, found: &[Condition]) -> String {
+pub(super) fn summary(outages: &Outages, doubt: Option<&Condition>) -> String {
     let fatal: Vec<_> = outages
         .iter()
         .filter(|(_, why)| why.is_some())
         .map(|(name, _)| name)
         .collect();
-    match found.iter().find(|condition| prevents_prediction(condition)) {
+    match doubt.filter(|_| fatal.is_empty()) {
         Some(condition) => format!(
             "cannot be relied on until {} is resolved",
             condition.code.as_str()

@@ -118,11 +118,14 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         own.extend(missing_measurement(report));
         self_tests::check_member(&evidence, report, &mut own);
         failover::check_member(&evidence, report, &mut own);
+        failover::check_defects(&evidence, report, &mut own);
         resources::check_member(&evidence, report, &mut own);
         found.extend(own.into_iter().map(|condition| condition.on(name)));
     }
     let outages = failover::predict(&evidence, &mut found);
     found.sort_by_key(|condition| (Reverse(condition.severity), condition.code));
+    let doubt = failover::doubt(&evidence, &found);
+    let is_known = |outage: &&Option<String>| outage.is_some() || doubt.is_none();
     let worst = |concerns: &dyn Fn(Topic) -> bool| {
         let relevant = found.iter().filter(|condition| concerns(condition.code.topic()));
         relevant
@@ -132,7 +135,9 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     };
     let answer = |topic: Topic, summary: String| Answer {
         status: match worst(&|of| of == topic || of == Topic::All) {
-            Severity::Ok if !evidence.covers(topic) => Severity::Unknown,
+            Severity::Ok if !evidence.covers(topic) || topic == Topic::Failover && doubt.is_some() => {
+                Severity::Unknown
+            }
             status => status,
         },
         summary: if evidence.is_current {
@@ -148,16 +153,16 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         status: worst(&|_| true),
         is_current: evidence.is_current,
         writes: answer(Topic::Writes, writes::summary(&evidence, &found)),
-        failover: answer(Topic::Failover, failover::summary(&outages, &found)),
+        failover: answer(Topic::Failover, failover::summary(&outages, doubt)),
         durability: answer(Topic::Durability, durability::summary(&evidence)),
         resources: answer(Topic::Resources, resources::summary(&found)),
         archive: durability::archive_summary(&evidence),
         backups: backup::summary(&evidence),
         vip: writes::vip_summary(&evidence),
         members: members
-            .map(|name| evidence.member(name, outages.get(name)))
+            .map(|name| evidence.member(name, outages.get(name).filter(is_known)))
             .collect(),
-        sites: sites::predict(&evidence, &outages),
+        sites: sites::predict(&evidence, &outages, doubt.is_some()),
         conditions: found,
     }
 }
@@ -312,8 +317,10 @@ fn missing_measurement(report: &Report) -> Option<Condition> {
             server: Some(_),
             replication_errors: Some(_),
             collations: Some(collations),
+            installation,
             ..
-        }) => collations.error.clone()?,
+            // Version 0.9.0 reports neither.
+        }) if installation.is_some() || report.self_tests.is_none() => collations.error.clone()?,
         Some(_) => "its PostgreSQL has not been checked since its start".to_owned(),
     };
     Some(Condition::new(Code::NotMeasured, text))

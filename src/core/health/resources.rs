@@ -2,7 +2,7 @@
 
 use super::failover::duration;
 use super::{Evidence, list, measurements, running, server, size};
-use crate::cluster::{Code, Condition, MemberName, Report, ServerMeasurements, Topic, Usage};
+use crate::cluster::{Code, Condition, MemberName, PostgresReport, Report, ServerMeasurements, Topic, Usage};
 
 /// The share of a disk or of the connections from which it is reported, percent.
 const LOW_PERCENT: u64 = 90;
@@ -12,6 +12,8 @@ const CRITICAL_PERCENT: u64 = 97;
 const XID_AGES: (u64, u64) = (1_000_000_000, 1_800_000_000);
 /// The difference between two wall clocks from which it is reported, milliseconds. It exceeds the delay of a report on a busy machine.
 const CLOCK_SKEW_MS: u64 = 5_000;
+/// How many differing parameters of a member are reported.
+const MAX_DIFFERENCES: usize = 10;
 
 pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
     let all = measurements(report);
@@ -27,6 +29,30 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         );
         found.push(Condition::new(Code::DiskSpaceLow, text).critical_if(space.percent() >= CRITICAL_PERCENT));
     }
+    for (dir, inodes) in all
+        .iter()
+        .flat_map(|all| &all.inodes)
+        .filter(|(_, inodes)| inodes.percent() >= LOW_PERCENT)
+    {
+        let text = format!(
+            "the file system of {dir} has used {}% of its inodes, with {} free. Hint: remove files, but never from pg_wal; `du --inodes` finds them",
+            inodes.percent(),
+            inodes.free()
+        );
+        found
+            .push(Condition::new(Code::DiskSpaceLow, text).critical_if(inodes.percent() >= CRITICAL_PERCENT));
+    }
+    if let Some(tried) = report
+        .monitoring
+        .installation()
+        .filter(|it| !it.invalid_parameters.is_empty())
+    {
+        let text = format!(
+            "PostgreSQL could not start with the new values of these parameters, so a restart reverts them: {}",
+            list(&tried.invalid_parameters)
+        );
+        found.push(Condition::new(Code::SettingRejected, text));
+    }
     if let Some(postgres) = running(report).filter(|postgres| !postgres.pending_restart.is_empty()) {
         let names = list(postgres.pending_restart.iter().map(|(name, ..)| name));
         let lowered = evidence
@@ -40,10 +66,13 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             };
             format!(". Hint: {limit} was decreased, so first {first}")
         });
-        found.push(Condition::new(
-            Code::RestartPending,
-            format!("changed parameters require a restart: {names}{hint}"),
-        ));
+        let text = match postgres.pending_restart.as_slice() {
+            [(name, running, installed)] if name == PostgresReport::BINARIES => format!(
+                "it runs PostgreSQL {running}, but {installed} is installed; until it is restarted, it may fail to load libraries"
+            ),
+            _ => format!("changed parameters require a restart: {names}{hint}"),
+        };
+        found.push(Condition::new(Code::RestartPending, text));
     }
     let untested = running(report)
         .and_then(|postgres| crate::config::untested_version(postgres.server_version / 10_000));
@@ -201,6 +230,16 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
                 "{key} differs between this member ({own}) and {name} ({other}), so a failover changes it"
             );
             Some(Condition::new(Code::ConfigurationMismatch, text))
+        }));
+    }
+    let parameters = |report| server(report)?.parameters.as_ref();
+    if let Some((own, other)) = parameters(report)
+        .zip(parameters(leader))
+        .filter(|_| report.info.tags.allow_promotion())
+    {
+        found.extend(own.differences(other).take(MAX_DIFFERENCES).map(|(key, [own, other])| {
+            let text = format!("{key} differs between this member ({own}) and {name} ({other}), so a failover changes it. Hint: remove that setting, and use `matriarch edit-config` or the node files instead");
+            Condition::new(Code::ConfigurationMismatch, text)
         }));
     }
     if server(report)

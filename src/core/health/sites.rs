@@ -26,7 +26,7 @@ pub struct SiteHealth {
 }
 
 /// The sites, by name. `outages` is empty while nothing can be predicted.
-pub(super) fn predict(evidence: &Evidence<'_>, outages: &Outages) -> Vec<SiteHealth> {
+pub(super) fn predict(evidence: &Evidence<'_>, outages: &Outages, is_in_doubt: bool) -> Vec<SiteHealth> {
     let state = &evidence.facts.state;
     let voters = &evidence.facts.raft.voter_ids;
     let mut sites: BTreeMap<&str, Vec<&MemberName>> = BTreeMap::new();
@@ -38,7 +38,9 @@ pub(super) fn predict(evidence: &Evidence<'_>, outages: &Outages) -> Vec<SiteHea
         sites.entry(site).or_default().push(name);
     }
     let describe = |(site, members): (&str, Vec<&MemberName>)| {
-        let outage = (!outages.is_empty()).then(|| outage(evidence, &members));
+        let outage = (!outages.is_empty())
+            .then(|| outage(evidence, &members))
+            .filter(|outage| outage.is_some() || !is_in_doubt);
         let may_lose_commits = if state.sync.is_on() {
             !state.sync.met_by(|name, _| !members.contains(&name))
         } else {

@@ -2,7 +2,7 @@
 
 use super::assess;
 use crate::cluster::{
-    ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport,
+    ArchiverStatus, Archiving, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport,
     PostgresState, Primacy, Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity,
     StandbyCluster, SyncMode, Test, TestProblem, TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
 };
@@ -117,6 +117,11 @@ fn become_standby_cluster(facts: &mut Facts) {
     report(facts, 0).serves = false;
 }
 
+fn lack_locale(facts: &mut Facts, node: usize) {
+    measured(facts, node).collations.as_mut().unwrap().unusable =
+        [("shop".into(), "no locale".into())].into();
+}
+
 fn archiver(facts: &mut Facts, stalled_ms: u64, failed: Option<&str>) {
     server(facts, 0).archiver = Some(ArchiverStatus {
         pending: 3,
@@ -186,6 +191,13 @@ const SITUATIONS: &[Situation] = {
         ("replay is blocked", Warning, |f| server(f, 1).replay_stalled_ms = 40_000),
         ("the binary was replaced", Warning, |f| measured(f, 1).outdated = vec!["guard".to_owned(), "proxy".to_owned()]),
         ("a limit is lowered", Warning, |f| postgres(f, 0).pending_restart = vec![("max_connections".into(), "200".into(), "100".into())]),
+        ("PostgreSQL was updated", Warning, |f| postgres(f, 1).pending_restart = vec![("server_version".into(), "15.18".into(), "15.20".into())]),
+        ("PostgreSQL was removed", Critical, |f| measured(f, 1).installation.as_mut().unwrap().start_error = Some("no binaries".into())),
+        ("a standby would discard WAL", Warning, |f| for (n, state) in [(0, Archiving::On), (2, Archiving::Off)] { server(f, n).archiving = Some(state); }),
+        ("the primary discards WAL", Critical, |f| server(f, 0).archiving = Some(Archiving::Ceased)),
+        ("one standby lacks a locale", Warning, |f| lack_locale(f, 1)),
+        ("both standbys lack it", Warning, |f| (1..3).for_each(|n| lack_locale(f, n))),
+        ("no free inodes", Critical, |f| measured(f, 2).inodes = [("/srv/pg".to_owned(), Usage { used: 9, limit: 9 })].into()),
         ("a forgotten slot", Warning, |f| server(f, 0).inactive_slot = Some(("cdc".to_owned(), 20 << 30))),
         ("a standby would not archive", Warning, |f| for (n, mode) in [(0, "on"), (2, "off")] { measured(f, n).shared_settings.insert("archive_mode".into(), mode.into()); }),
         ("a standby leader does not replay", Warning, |f| { become_standby_cluster(f); postgres(f, 0).replay_paused = true; }),

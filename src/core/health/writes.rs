@@ -165,7 +165,16 @@ pub(super) fn summary(evidence: &Evidence<'_>, found: &[Condition]) -> String {
                 leader.member()
             )
         }
-        (None, Some(leader)) => format!("{} accepts writes", leader.member()),
+        (None, Some(leader)) => {
+            let begun = evidence.facts.state.switchover.as_ref().and_then(|it| {
+                Some(format!(
+                    "; a {} to {} is in progress",
+                    it.word(),
+                    it.of(evidence.facts.state.epoch)?.to
+                ))
+            });
+            format!("{} accepts writes{}", leader.member(), begun.unwrap_or_default())
+        }
         (outage, _) => outage.map_or_else(String::new, |outage| outage.message.clone()),
     }
 }

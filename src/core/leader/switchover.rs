@@ -70,6 +70,31 @@ pub fn cancel(state: &State) -> Result<Decision, Refusal> {
     ))
 }
 
+/// Cancels the switchover that is scheduled, or for which the primary is still preparing. A primary that begins to stop at the same moment
+/// has ended its epoch like any other, so nothing is lost.
+pub fn cancel_pending(view: &View<'_>) -> Result<Decision, Refusal> {
+    let Some(begun) = view.state.switchover.as_ref().filter(|it| it.under_way.is_some()) else {
+        return cancel(view.state);
+    };
+    // In a pause, nothing would replace such a primary.
+    if begun.failover
+        || view.state.pause.is_on()
+        || !view.holding().is_some_and(|primary| primary.report.serves)
+    {
+        return Err(refusal!(
+            "the {} has begun and cannot be canceled. Hint: if it makes no progress, check the primary's disk and PostgreSQL log",
+            begun.word()
+        ));
+    }
+    let reason = "an operator canceled the switchover".to_owned();
+    Ok(Decision::done(
+        Act::CancelSwitchover { asked: begun.asked },
+        "switchover",
+        reason,
+        "switchover canceled",
+    ))
+}
+
 fn describe(switchover: &Switchover) -> String {
     let name =
         |name: &Option<MemberName>, none: &str| name.as_ref().map_or(none.to_owned(), ToString::to_string);

@@ -96,6 +96,11 @@ impl Core {
                 self.replication.configured = Some(wanted.clone());
                 if let Some(restart) = &mut self.requests.restart {
                     restart.begun = true;
+                } else {
+                    self.actions
+                        .warn("restarting the standby: its binaries were replaced, and it does not stream");
+                    self.callbacks.expect_stop(true);
+                    self.retries.postpone(Kind::Raise, now.plus(RAISE_EVERY_MS));
                 }
             }
             Operation::RestartForParameters(_) => {

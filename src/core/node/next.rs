@@ -529,6 +529,12 @@ impl Core {
                 let answers = false;
                 Some(Operation::Configure { wanted, answers })
             }
+            Process::Up(Some(Role::Replica))
+                if self.needs_new_binaries(observed) && self.retries.may(Kind::Raise, observed.now) =>
+            {
+                let timeout_s = observed.effective.pg_ctl_timeout_s;
+                Some(Operation::RestartStandby { wanted, timeout_s })
+            }
             Process::Up(Some(Role::Replica)) if is_blocked(observed) => {
                 let readers = may_be_synchronous(observed);
                 self.retries

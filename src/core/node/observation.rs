@@ -132,6 +132,8 @@ pub struct Probed {
     pub failing_since: Option<Moment>,
     /// Like `failing_since`, but not during a start or a recovery, when no server answers.
     pub hanging_since: Option<Moment>,
+    /// While it accepts no connections: the start of the segment for which its recovery waits, and since when.
+    pub awaited_wal: Option<(Lsn, Moment)>,
     /// Its state according to `postmaster.pid`.
     pub status: Option<ServerStatus>,
     /// When `probe` was obtained.

@@ -93,6 +93,11 @@ impl Core {
         if let Some(action) = self.blocking_operation() {
             return Some(format!("{action} already in progress"));
         }
+        if let Some(why) = observed.monitoring.start_error() {
+            return Some(format!(
+                "PostgreSQL is left running, because it could not be started again: {why}"
+            ));
+        }
         match self.process(observed) {
             Process::Up(Some(_)) => None,
             Process::Down if self.rests_in_pause(observed) => None,

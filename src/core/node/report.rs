@@ -395,6 +395,18 @@ impl Core {
         report.server_version = probe.server_version;
         report.postmaster_start_time = Some(probe.start_time.clone());
         report.pending_restart.clone_from(&probe.pending_restart);
+        if let Some(installed) = observed.monitoring.installation().and_then(|it| it.replaced_by) {
+            let [old, new] =
+                [probe.server_version, installed].map(|num| format!("{}.{}", num / 10_000, num % 10_000));
+            let new = if new == old {
+                format!("another build of {new}")
+            } else {
+                new
+            };
+            report
+                .pending_restart
+                .push((PostgresReport::BINARIES.to_owned(), old, new));
+        }
         let written = self.replication.configured.as_ref();
         report.is_reloading = written.is_none_or(|written| written.settings != observed.settings)
             || self.replication.reread

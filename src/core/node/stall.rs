@@ -3,18 +3,20 @@
 //! | after | if | remedy | in |
 //! |---|---|---|---|
 //! | 2 s | its source has removed the WAL, or may have | the archive | `restore_command.rs` |
+//! | 2 s | its binaries were replaced, and the new ones can start | a restart | here |
 //! | 3 s | its WAL is not part of the agreed history | a rewind | `postmaster.rs` |
 //! | 5 s | the WAL that it received is damaged | a restart | `wal_check.rs` |
 //! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
 //! | 15 s | | the archive | `restore_command.rs` |
 //! | 30 s | it waits for WAL, and nothing outside this server explains that | a restart | here |
 //! | 30 s more | it needs WAL that is removed, or of an earlier timeline | a clone | here |
+//! | 60 s | it is not consistent yet, and waits for a segment that the primary has removed | a clone | here |
 
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use super::upstream::Upstream;
-use crate::cluster::{Epoch, Lsn, Moment, PostgresState, Report};
+use crate::cluster::{Epoch, Lsn, Moment, Monitoring, PostgresState, Report, Role};
 use crate::decide::duty::{Data, Duty};
 use crate::postgres::Probe;
 
@@ -144,6 +146,41 @@ impl Core {
         is_due.then_some(Operation::Stop(Stop::Standby { why: Some(why) }))
     }
 
+    /// Whether to restart a standby that does not stream after its binaries were replaced: a new WAL receiver loads a library that may not
+    /// fit the running server. It waits for a member that is restarting, and for one with a lower name that is about to.
+    pub(super) fn needs_new_binaries(&self, observed: &Observation) -> bool {
+        let is_replaced = |monitoring: &Monitoring| {
+            monitoring
+                .installation()
+                .is_some_and(|it| it.replaced_by.is_some() && it.start_error.is_none())
+        };
+        let goes_first = |other: &Report| {
+            other.postgres.as_ref().is_some_and(|postgres| {
+                let is_stalled =
+                    postgres.role == Role::Replica && !postgres.is_streaming() && !other.info.tags.nostream;
+                postgres.state == PostgresState::Restarting
+                    || is_stalled && is_replaced(&other.monitoring) && *other.member() < observed.config.name
+            })
+        };
+        // The source of a standby leader is no member.
+        let stalled_ms = if observed.is_standby_leader() {
+            self.stall.ms(observed.now)
+        } else {
+            self.stall.served_ms(observed.now)
+        };
+        // Replay from the archive is progress, but no stream.
+        let is_due = stalled_ms >= REMOVED_MS
+            || self.postmaster.needs_archive_in.is_some() && observed.primary_endpoint(false).is_some();
+        is_replaced(&observed.monitoring)
+            && is_due
+            && self.may_remedy(observed)
+            && !observed.follows_archive()
+            && observed
+                .probe()
+                .is_some_and(|probe| probe.in_recovery && probe.wal_receiver.is_none())
+            && !observed.others().any(goes_first)
+    }
+
     /// Gives up a copy that cannot follow the primary, when no other standby is being cloned.
     pub(super) fn give_up_stranded(&mut self, observed: &Observation) {
         if !matches!(self.data.data, Data::Present { .. }) {
@@ -158,7 +195,7 @@ impl Core {
         let since = *stall.stranded_since.get_or_insert(observed.now);
         let goes_first = |other: &Report| {
             other.postgres.as_ref().is_some_and(|postgres| {
-                let has_begun = postgres.state != PostgresState::Running;
+                let has_begun = !matches!(postgres.state, PostgresState::Running | PostgresState::Starting);
                 postgres.state == PostgresState::CreatingReplica
                     || postgres.is_stranded && (has_begun || *other.member() < observed.config.name)
             })
@@ -172,17 +209,23 @@ impl Core {
         }
     }
 
-    /// The probe of a standby that may be restarted or replaced for a stall: it has no WAL receiver at the moment, reaches the primary,
-    /// and is not kept for an operator.
-    fn stalled_probe<'a>(&self, observed: &'a Observation) -> Option<&'a Probe> {
-        let is_ours = matches!(self.duty, Duty::Follow(_))
+    /// Whether this standby may be restarted or replaced for a stall: it reaches the primary, would start again, and is not kept for an
+    /// operator.
+    fn may_remedy(&self, observed: &Observation) -> bool {
+        matches!(self.duty, Duty::Follow(_))
             && !observed.state.pause.is_on()
-            && !self.runs_adopted(observed);
-        let is_stuck = self.stall.served_ms(observed.now) >= STUCK_MS && self.divergence().is_none();
+            && !self.runs_adopted(observed)
+            && self.divergence().is_none()
+            && !self.tests.lacks_link(observed)
+            && observed.monitoring.start_error().is_none()
+    }
+
+    /// The probe of such a standby, if it is stalled and has no WAL receiver at the moment.
+    fn stalled_probe<'a>(&self, observed: &'a Observation) -> Option<&'a Probe> {
         let probe = observed
             .probe()
             .filter(|probe| probe.in_recovery && probe.wal_receiver.is_none())?;
-        (is_ours && is_stuck && !self.tests.lacks_link(observed)).then_some(probe)
+        (self.stall.served_ms(observed.now) >= STUCK_MS && self.may_remedy(observed)).then_some(probe)
     }
 
     /// Whether replay has long been waiting for WAL although this node and the primary pass their self-tests, and a replication connection
@@ -210,6 +253,16 @@ impl Core {
 
     /// Why this standby would wait forever. A removed segment never comes back, so an outdated report only makes it wait longer.
     fn why_stranded(&self, observed: &Observation) -> Option<String> {
+        if let Some((needed, since)) = observed
+            .probed
+            .awaited_wal
+            .filter(|_| observed.guard.postmaster.is_some() && observed.probe().is_none())
+        {
+            let waited_ms = observed.now.since(since).min(self.stall.served_ms(observed.now));
+            let (holder, _) = observed.primary_oldest().filter(|(_, oldest)| needed < *oldest)?;
+            return (waited_ms >= 2 * UNEXPLAINED_MS && self.may_remedy(observed))
+                .then(|| format!("it needs WAL from {needed} to become consistent, which neither {holder} nor the archive delivers"));
+        }
         let probe = self.stalled_probe(observed)?;
         let has = probe.received.max(probe.replayed)?;
         let has_tried_all = self.stall.was_restarted && self.is_unexplained(observed, probe);

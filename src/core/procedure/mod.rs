@@ -224,17 +224,6 @@ fn advance(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
 /// # Errors
 /// There is no such procedure, it has ended, or its phase does not allow it.
 pub fn cancel(view: &View<'_>, id: Revision) -> Result<Proposal, Refusal> {
-    if view
-        .state
-        .switchover
-        .as_ref()
-        .is_some_and(|switchover| switchover.asked == id)
-    {
-        return Err(refusal!(
-            "the switchover has begun and cannot be canceled. Hint: if it makes no progress, check the \
-             primary's disk and PostgreSQL log"
-        ));
-    }
     let procedure = view.state.procedures.iter().find(|procedure| procedure.id == id);
     let procedure = procedure.ok_or_else(|| refusal!(NotFound, "procedure {id} does not exist"))?;
     let step = match &procedure.work {

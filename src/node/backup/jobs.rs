@@ -345,7 +345,8 @@ async fn serve(copy: &BackupCopy, description: RestoredCopy, progress: &Progress
 
 /// Checks that `bytes` more leave the member's own server a tenth of each file system, or 10 GB.
 async fn require_space(copy: &BackupCopy, bytes: u64) -> Result<(), Failure> {
-    for (dir, usage) in copy.on_disk(|dir| Ok(disk::usage(&dir.parts()?))).await?? {
+    let [volumes, _] = copy.on_disk(|dir| Ok(disk::usage(&dir.parts()?))).await??;
+    for (dir, usage) in volumes {
         let reserve = (usage.limit / 10).min(10 << 30);
         if usage.free() < bytes.saturating_add(reserve) {
             return Err(transient!(

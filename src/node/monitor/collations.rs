@@ -1,19 +1,22 @@
-//! Reads how the collations of every database sort.
+//! Tests whether every database can be used, and reads how its collations sort.
 
-use super::{Input, PAUSE_MS, RETRY_MS};
+use super::{Input, PAUSE_MS, RETRY_MS, THOROUGH_MS};
 use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Collations, Failure, Moment};
+use matriarch_postgres::PostgresError;
 use std::sync::Arc;
 
-/// The shortest interval of reading them while the list of databases is unchanged, and the interval per database, ms.
-const INTERVAL_MS: u64 = 60_000;
+/// The interval per database, if that is longer than the usual one, ms.
 const PER_DATABASE_MS: u64 = 3_000;
+/// How many unusable databases are reported.
+const MAX_UNUSABLE: usize = 5;
 
 #[derive(Default)]
 pub(super) struct CollationOrders {
     databases: Vec<String>,
     due: Moment,
+    unusable_since: Option<Moment>,
     found: Option<Collations>,
 }
 
@@ -45,22 +48,32 @@ impl Check for CollationOrders {
         {
             let mut found = Collations::default();
             for database in &databases {
-                if let Err(why) = ops
+                match ops
                     .session
-                    .add_collations(database, probe.server_version / 10_000, &mut found)
+                    .check_database(database, probe.server_version / 10_000, &mut found)
                     .await
                 {
-                    found.error.get_or_insert(format!(
-                        "could not check the collations of database {database}: {why}"
-                    ));
+                    Ok(()) => {}
+                    Err(PostgresError::Misconfigured(why)) => {
+                        let has_room = found.unusable.len() < MAX_UNUSABLE;
+                        found.unusable.extend(has_room.then(|| (database.clone(), why)));
+                    }
+                    Err(why) => {
+                        found
+                            .error
+                            .get_or_insert(format!("could not check database {database}: {why}"));
+                    }
                 }
             }
-            let least_ms = if found.error.is_some() {
-                RETRY_MS
-            } else {
-                INTERVAL_MS
-            };
-            self.due = clock::now().plus(least_ms.max(PER_DATABASE_MS * databases.len() as u64));
+            let now = clock::now();
+            let least_ms = PER_DATABASE_MS * databases.len() as u64;
+            let is_sound =
+                found.error.is_none() && found.unusable.is_empty() && found.missing_libraries.is_empty();
+            self.due = now.plus(least_ms.max(if is_sound { THOROUGH_MS } else { RETRY_MS }));
+            self.unusable_since = (!found.unusable.is_empty()).then(|| self.unusable_since.unwrap_or(now));
+            found.is_lasting = self
+                .unusable_since
+                .is_some_and(|since| now.since(since) > least_ms.max(THOROUGH_MS) + RETRY_MS);
             self.databases = databases;
             self.found = Some(found);
         }

@@ -1,6 +1,8 @@
 //! Takes a node's measurements for the health model. Each file has one [periodic check](super::periodic).
 
+mod archiving;
 mod collations;
+mod installation;
 mod logins;
 mod resources;
 mod side_dirs;
@@ -9,7 +11,9 @@ mod vip;
 
 use super::periodic::Periodic;
 use super::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings};
+use matriarch_core::cluster::{
+    Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings,
+};
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
 use matriarch_core::node::Observation;
@@ -21,6 +25,8 @@ use tokio::runtime::Handle;
 const PAUSE_MS: u64 = 2_000;
 /// The interval of expensive measurements, if nothing is known to have changed, ms.
 const SLOW_MS: u64 = 30_000;
+/// The same for those that start processes. A new defect is then reported within a minute.
+const THOROUGH_MS: u64 = 40_000;
 /// The interval of repeating one that has failed, ms. Each attempt adds a line to a server's log.
 const RETRY_MS: u64 = 6_000;
 
@@ -29,6 +35,7 @@ pub(super) struct Monitor {
     resources: Periodic<resources::Resources>,
     logins: Periodic<logins::ReplicationLogins>,
     collations: Periodic<collations::CollationOrders>,
+    installation: Periodic<installation::InstalledServer>,
     side_dirs: Periodic<side_dirs::SideDirs>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
@@ -41,6 +48,7 @@ impl Monitor {
             resources: Periodic::start(runtime, Default::default()),
             logins: Periodic::start(runtime, Default::default()),
             collations: Periodic::start(runtime, Default::default()),
+            installation: Periodic::start(runtime, Default::default()),
             side_dirs: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
@@ -60,6 +68,7 @@ impl Monitor {
             self.resources.update(input.clone(), observed.now),
             self.logins.update(input.clone(), observed.now),
             self.collations.update(input.clone(), observed.now),
+            self.installation.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
@@ -83,6 +92,7 @@ impl Monitor {
         let errors = [
             self.logins.error(),
             self.collations.error(),
+            self.installation.error(),
             self.side_dirs.error(),
             self.suspended.error(),
             self.vip.error(),
@@ -93,6 +103,7 @@ impl Monitor {
                 .or(errors.into_iter().flatten().next().map(ToString::to_string)),
             replication_errors: self.logins.value().cloned().flatten(),
             collations: self.collations.value().cloned().flatten(),
+            installation: self.installation.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
             suspended: self.suspended.value().cloned().unwrap_or_default(),
             vip_failure: self.vip.value().cloned().flatten(),
@@ -116,6 +127,10 @@ struct Input {
     /// See [`Monitor::generation`].
     generation: String,
     is_paused: bool,
+    /// Whether a primary is being replaced.
+    is_changing_primary: bool,
+    /// Whether the primary archives WAL; a standby cluster does not.
+    archiving: Option<Archiving>,
     /// The processes of Matriarch, by name.
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
@@ -145,6 +160,11 @@ impl Input {
         let mut by_age: Vec<_> = others.clone().collect();
         by_age.sort_by_key(|aged| aged.age_ms);
         let vip = vip::Target::among(by_age.iter().map(|aged| &aged.report));
+        let state = &observed.state;
+        let primary = others
+            .clone()
+            .find(|aged| Some(aged.report.member()) == state.primacy.holder());
+        let archiving = primary.and_then(|aged| aged.report.monitoring.archiving());
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
             let is_source =
@@ -156,6 +176,14 @@ impl Input {
         Self {
             supervised: observed.guard.postmaster,
             generation,
+            is_changing_primary: state.switchover.as_ref().is_some_and(|it| it.under_way.is_some())
+                || state.primacy.held().is_none()
+                || !state.is_confirmed(),
+            archiving: if state.primacy.is_standby() {
+                Some(Archiving::Off)
+            } else {
+                archiving
+            },
             is_paused: observed.state.pause.is_on(),
             config: observed.config.clone(),
             settings: observed.settings.clone(),

@@ -1,13 +1,16 @@
 //! Measures the node's machine and its running server.
 
+use super::archiving::Situation;
 use super::{Input, PAUSE_MS, SLOW_MS};
 use crate::node::disk;
 use crate::node::periodic::{Change, Check};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Failure, Measurements, Moment, ServerMeasurements, waits_for_standbys};
-use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
-use matriarch_postgres::{self as postgres, ConfigurationFiles, PostgresError, Probe};
+use matriarch_core::cluster::{
+    Archiving, Failure, Measurements, Moment, ServerMeasurements, transient, waits_for_standbys,
+};
+use matriarch_core::config::{Config, PostgresConfig, UnmanagedParameters, overridden_settings};
+use matriarch_postgres::{self as postgres, ConfigurationFiles, Probe};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -22,6 +25,7 @@ pub(super) struct Resources {
     files: ConfigurationFiles,
     configuration_error: Option<String>,
     files_due: Moment,
+    archiving: Option<(Situation, Archiving)>,
 }
 
 impl Check for Resources {
@@ -65,7 +69,7 @@ impl Resources {
         probe: &Probe,
         section: &PostgresConfig,
         input: &Input,
-    ) -> Result<ServerMeasurements, PostgresError> {
+    ) -> Result<ServerMeasurements, Failure> {
         let activity = ops.session.activity().await?;
         let now = clock::now();
         if activity.generation != self.generation
@@ -76,6 +80,28 @@ impl Resources {
             self.files = ops.session.configuration_files().await?;
             self.generation = activity.generation;
             self.files_due = now.plus(SLOW_MS);
+            self.archiving = None;
+        }
+        let configured = ops.effective(&input.settings).parameters;
+        let parameters = UnmanagedParameters::new(&self.files.included, &configured, &self.files.altered);
+        let situation = Situation {
+            raft_dir: input.config.raft.data_dir.clone(),
+            data_dir: section.data_dir.clone(),
+            configured,
+            actual: self.files.archive.clone(),
+            of_primary: input.archiving,
+            is_primary: !probe.in_recovery,
+        };
+        if self
+            .archiving
+            .as_ref()
+            .is_none_or(|(before, _)| *before != situation)
+        {
+            let assessed =
+                tokio::task::spawn_blocking(move || situation.assess().map(|state| (situation, state)));
+            let assessed = assessed.await.map_err(Failure::transient)?;
+            self.archiving =
+                Some(assessed.map_err(|why| transient!("could not check whether it archives WAL: {why}"))?);
         }
         let mut server = activity.server;
         let in_force = &probe.in_force;
@@ -98,6 +124,8 @@ impl Resources {
         .into_iter()
         .filter(|(_, is_on)| !is_on);
         Ok(ServerMeasurements {
+            parameters: Some(parameters),
+            archiving: self.archiving.as_ref().map(|(_, state)| *state),
             unsafe_writes: off.map(|(name, _)| name.to_owned()).collect(),
             is_read_only: server.is_read_only || self.files.is_read_only,
             hba_digest: self.files.hba_digest.clone(),
@@ -131,10 +159,11 @@ fn measure_machine(input: &Input) -> Measurements {
     let inspected = disk::usage(&directories(&input.config))
         .and_then(|volumes| Ok((volumes, outdated(input.processes).map_err(Failure::transient)?)));
     let error = inspected.as_ref().err().map(ToString::to_string);
-    let (volumes, outdated) = inspected.unwrap_or_default();
+    let ([volumes, inodes], outdated) = inspected.unwrap_or_default();
     Measurements {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         volumes,
+        inodes,
         outdated,
         error,
         installed_majors: input.standby.as_ref().map(postgres::Postgres::installed_majors),

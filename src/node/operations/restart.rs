@@ -89,6 +89,11 @@ pub(super) async fn restart_standby(
     wanted: &DesiredConfig,
     timeout_s: u64,
 ) -> Result<OperationResult, Failure> {
+    if let Ok(Err(why)) = ops.filter.try_restart(ops.effective(&wanted.settings)).await {
+        return Err(transient!(
+            "PostgreSQL is left running, because it could not be started again: {why}"
+        ));
+    }
     ops.filter.forget_refused().await;
     // What a stop leaves is ended before the start.
     let _ = demote::stop(ops, STOP).await;

@@ -152,6 +152,25 @@ impl StartCheck {
         Ok(found)
     }
 
+    /// Like [`objections`](Self::objections), but also checks the binaries and the data directory, and not the access rules.
+    ///
+    /// # Errors
+    /// `Program` or `Misconfigured` if the server would not start.
+    pub async fn restart(
+        &self,
+        parameters: BTreeMap<String, String>,
+        before: &BTreeMap<String, String>,
+    ) -> Result<Vec<Refused>, PostgresError> {
+        self.postgres.blocking(Postgres::check_installation).await?;
+        let trial = Trial {
+            parameters,
+            hba: Some(vec![ALLOW_LOCAL.to_owned()]),
+            ident: Some(Vec::new()),
+            ..Trial::default()
+        };
+        Ok(self.objections(&trial, before).await?.parameters)
+    }
+
     /// Tests a start, replacing configuration files with errors by valid ones; returns why the server does not start even
     /// so.
     async fn start_without_bad_files(
@@ -360,7 +379,19 @@ fn read(stderr: &[String], tried: &TriedFiles) -> Result<Option<Fault>, Postgres
         Some(fatal) if fatal.starts_with("could not load") && fatal.contains("hba") => {
             Ok(Some(Fault::Hba(hba.unwrap_or_else(|| fatal.to_owned()))))
         }
-        Some(fatal) => Ok(Some(Fault::Start(fatal.to_owned()))),
+        Some(fatal) => {
+            // Its value may be a secret.
+            let invalid = stderr
+                .iter()
+                .filter(|_| fatal.ends_with("contains errors"))
+                .find_map(|line| {
+                    let (name, _) = line.split_once("parameter \"")?.1.split_once('"')?;
+                    Some(format!(
+                        "parameter {name} is invalid; pg_file_settings shows where it is set"
+                    ))
+                });
+            Ok(Some(Fault::Start(invalid.unwrap_or_else(|| fatal.to_owned()))))
+        }
         // Before its logging is set up, the server prints plain messages.
         None => match stderr.iter().find_map(|line| line.strip_prefix("postgres: ")) {
             Some(why) => Ok(Some(Fault::Start(why.to_owned()))),

@@ -16,8 +16,11 @@ impl Connections {
     pub async fn test_login(&self, postmaster: i32) -> CheckResult {
         let before = scheduling(postmaster);
         let (why, has_timed_out) =
-            match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes())).await {
+            match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes(None))).await {
                 Ok(CheckResult::NoAnswer(why)) => (why, false),
+                Ok(CheckResult::Error(why)) => {
+                    return CheckResult::Error(format!("new connections to PostgreSQL fail: {why}"));
+                }
                 Ok(answered) => return answered,
                 Err(_) => (
                     format!("no response within {} s", STATEMENT_TIMEOUT.as_secs()),
@@ -40,10 +43,12 @@ impl Connections {
         }
     }
 
-    async fn try_routes(&self) -> CheckResult {
+    /// Logs in to this database, or to the usual one.
+    pub(super) async fn try_routes(&self, database: Option<&str>) -> CheckResult {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut result = CheckResult::NoAnswer("the server has no listen address or socket".to_owned());
         for route in &routes {
+            let route = database.map_or_else(|| route.clone(), |name| route.to_database(name));
             let failure = match Box::pin(route.connect(&self.data_dir)).await {
                 Ok(connection) => {
                     let is_logged = connection
@@ -61,10 +66,7 @@ impl Connections {
             };
             result = match failure.code {
                 Some(code) if SERVER_ERRORS.iter().any(|class| code.code().starts_with(class)) => {
-                    return CheckResult::Error(format!(
-                        "new connections to PostgreSQL fail: {}",
-                        failure.why
-                    ));
+                    return CheckResult::Error(failure.why);
                 }
                 // Another route may be admitted, and then meet an error.
                 Some(_) => CheckResult::Logged,

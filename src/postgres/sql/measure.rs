@@ -3,6 +3,7 @@
 use super::session::{refused, with_timeout};
 use crate::{PostgresError, Session};
 use matriarch_core::cluster::{Collations, ServerMeasurements};
+use matriarch_core::node::CheckResult;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -18,10 +19,13 @@ const SERVER_TIMEOUT: &str = "SET LOCAL statement_timeout = '5s'; SET LOCAL jit 
 /// What the configuration files contain. The daemon's sessions override `default_transaction_read_only`. An error of pg_hba.conf is cut
 /// before the text that it quotes, which can be part of a password.
 const FILES: &str = r"
-WITH settings AS (SELECT lower(name) AS name, setting, sourcefile, applied FROM pg_file_settings)
+WITH settings AS (SELECT lower(name) AS name, setting, sourcefile, seqno, applied FROM pg_file_settings)
 SELECT json_build_object(
   'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only' AND setting ~* '^(on|t|y|1)'),
-  'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE sourcefile LIKE '%/postgresql.auto.conf'),
+  'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE name IS NOT NULL AND sourcefile LIKE '%/postgresql.auto.conf'),
+  'included', (SELECT coalesce(json_object_agg(name, setting ORDER BY seqno), '{}') FROM settings
+    WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/postgresql.auto.conf' AND sourcefile <> current_setting('config_file')),
+  'archive', (SELECT json_object_agg(name, setting) FROM pg_settings WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
   'hba_error', (SELECT format('line %s: %s', line_number, rtrim(split_part(split_part(error, chr(34), 1), ':', 1)))
     FROM pg_hba_file_rules WHERE error IS NOT NULL AND error NOT LIKE '%cannot match because%' LIMIT 1),
   'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),
@@ -57,6 +61,16 @@ FROM (SELECT prefix || chr(code) || suffix AS word
     (VALUES ('', ''), ('a', 'a'), ('1', '1'), ('c', 'h')) AS contexts (prefix, suffix)
   WHERE code < 127 OR getdatabaseencoding() = 'UTF8' AND code NOT BETWEEN 55296 AND 57343) AS words"#;
 
+/// The libraries of the current database's functions that are not installed.
+const LIBRARIES: &str = "
+SELECT coalesce(json_agg(name), '[]')
+FROM (SELECT DISTINCT replace(probin, '$libdir/', '') AS name FROM pg_proc WHERE probin IS NOT NULL) AS used,
+  concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path
+WHERE current_setting('dynamic_library_path') = '$libdir' AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
+
+/// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
+const DEFECTS: [&str; 3] = ["22", "58", "XX"];
+
 /// The values that change at any time.
 #[derive(Debug, Deserialize)]
 pub struct Activity {
@@ -80,6 +94,10 @@ pub struct ConfigurationFiles {
     pub is_read_only: bool,
     /// The parameters of `ALTER SYSTEM`.
     pub altered: BTreeMap<String, String>,
+    /// Those of the files that `postgresql.conf` includes.
+    pub included: BTreeMap<String, String>,
+    /// The values in force of those that decide whether WAL is archived.
+    pub archive: BTreeMap<String, String>,
     /// See [`ServerMeasurements`].
     pub hba_error: Option<String>,
     /// See [`ServerMeasurements`].
@@ -105,8 +123,30 @@ impl Session {
         self.json(None, "list its databases", DATABASES).await
     }
 
-    /// Adds the collations that `database` uses to `found`.
-    pub async fn add_collations(
+    /// Adds what `database` needs of the machine to `found`.
+    ///
+    /// # Errors
+    /// `Misconfigured` if the database cannot be used on this server.
+    pub async fn check_database(
+        &self,
+        database: &str,
+        major: u32,
+        found: &mut Collations,
+    ) -> Result<(), PostgresError> {
+        let added = self.add_collations(database, major, found).await;
+        if matches!(added, Err(PostgresError::LogIn { .. }))
+            && let Ok(CheckResult::Error(why)) =
+                tokio::time::timeout(TIMEOUT, Box::pin(self.connections.try_routes(Some(database)))).await
+        {
+            return Err(PostgresError::Misconfigured(why));
+        }
+        added?;
+        let missing: Vec<String> = self.json(Some(database), "list its libraries", LIBRARIES).await?;
+        found.missing_libraries.extend(missing);
+        Ok(())
+    }
+
+    async fn add_collations(
         &self,
         database: &str,
         major: u32,
@@ -159,7 +199,15 @@ impl Session {
             let messages = connection
                 .simple_query(&format!("{SERVER_TIMEOUT}; {sql}"))
                 .await
-                .map_err(refused(what))?;
+                .map_err(|why| match why.as_db_error() {
+                    Some(error)
+                        if database.is_some()
+                            && DEFECTS.iter().any(|class| error.code().code().starts_with(class)) =>
+                    {
+                        PostgresError::Misconfigured(error.message().to_owned())
+                    }
+                    _ => refused(what)(why),
+                })?;
             let text = messages.iter().find_map(|message| match message {
                 SimpleQueryMessage::Row(row) => row.get(0),
                 _ => None,

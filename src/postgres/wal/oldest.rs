@@ -1,7 +1,7 @@
 //! Finds the oldest WAL in pg_wal; a standby that needs an older segment must get it from an archive.
 
 use super::end::segment_of;
-use crate::Wal;
+use crate::{Postgres, Wal};
 use matriarch_core::cluster::Lsn;
 
 impl Wal {
@@ -14,6 +14,27 @@ impl Wal {
             segment_start(name.to_str()?, entry.metadata().ok()?.len())
         });
         starts.min()
+    }
+}
+
+impl Postgres {
+    /// The start of the segment that the startup process names in its title, and whether it has yet to find that segment; blocking.
+    pub fn recovery_segment(&self) -> Option<(Lsn, bool)> {
+        let title = self
+            .server_processes()
+            .into_values()
+            .find(|title| title.contains(": startup "))?;
+        let size = std::fs::read_dir(self.wal().dir())
+            .ok()?
+            .flatten()
+            .find_map(|entry| {
+                let size = entry.metadata().ok()?.len();
+                segment_start(entry.file_name().to_str()?, size).and(Some(size))
+            })?;
+        let segment = title
+            .split([' ', '\0'])
+            .find_map(|word| segment_start(word, size))?;
+        Some((segment, title.contains("waiting for")))
     }
 }
 

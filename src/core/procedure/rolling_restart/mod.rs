@@ -22,7 +22,7 @@ use crate::cluster::{
 use crate::decide::sites::is_local_standby;
 use crate::decide::slots::is_promotable;
 use crate::decide::switchover::{choose_candidate, knows_slots};
-use crate::decide::sync::may_acknowledge;
+use crate::decide::sync::{is_avoided, may_acknowledge};
 use crate::decide::view::{View, restores, streams};
 
 /// Time for a member to stop, start and stream again, seconds: it may have much WAL to replay.
@@ -110,6 +110,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     }
     check_spare(view)?;
     check_votes(view, &remaining)?;
+    check_installations(view, &remaining)?;
     let lowered = view
         .holding()
         .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
@@ -217,6 +218,9 @@ fn interruption(restart: &RollingRestart, state: &State) -> Option<String> {
 fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     let view = evidence.view;
     let state = evidence.view.state;
+    if let Err(why) = check_installations(view, &restart.remaining) {
+        return Ok(expire(&restart, &why.message));
+    }
     all_healthy(&restart, evidence)?;
     check_spare(view)?;
     check_votes(view, &restart.remaining)?;
@@ -279,6 +283,16 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
         )),
         _ => Ok(()),
     }
+}
+
+/// Checks that none of these members is known to be unable to start. A standby tests that again before it stops.
+fn check_installations(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
+    let failed = members
+        .iter()
+        .find_map(|name| Some((name, view.fresh(name)?.report.monitoring.start_error()?)));
+    failed.map_or(Ok(()), |(name, why)| {
+        Err(refusal!("PostgreSQL on {name} could not be started again: {why}"))
+    })
 }
 
 fn is_outdated(view: &View<'_>, name: &MemberName) -> Result<bool, Waiting> {
@@ -454,6 +468,7 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
         let should_count = is_quorum
             && Some(name) != state.primacy.holder()
             && state.member(name).is_some_and(may_acknowledge)
+            && !is_avoided(state, report, evidence.view.holding().map(|it| &it.report))
             && !is_local_standby(state, evidence.view.settings, name);
         if should_count && !state.sync.acknowledges(name, report.info.incarnation) {
             return Err(Waiting(format!("{name} is not a synchronous standby yet")));

@@ -1,0 +1,157 @@
+//! The parameters that are set outside the node file and the dynamic configuration, and can therefore differ between members unnoticed.
+
+use super::redaction::shown_parameter;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Prefixes and suffixes of the parameters that describe a machine or a role, and not the service.
+const LOCAL_PREFIXES: [&str; 9] = [
+    "cluster_name",
+    "listen_addresses",
+    "matriarch.",
+    "port",
+    "primary_",
+    "recovery_",
+    "restore_command",
+    "synchronous_standby_names",
+    "unix_socket_",
+];
+const LOCAL_SUFFIXES: [&str; 4] = ["_dir", "_directory", "_file", "_filename"];
+/// Begins the digest that replaces a value which may hold a secret.
+const DIGEST: char = '#';
+
+/// One member's values, by the place that sets them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnmanagedParameters {
+    /// Set by `ALTER SYSTEM`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub altered: BTreeMap<String, String>,
+    /// Set in the files that `postgresql.conf` includes; `None` if the node file or the dynamic configuration overrides it.
+    pub included: BTreeMap<String, Option<String>>,
+}
+
+impl UnmanagedParameters {
+    /// Selects the values to compare. `managed` has those of the node file and the dynamic configuration.
+    pub fn new(
+        included: &BTreeMap<String, String>,
+        managed: &BTreeMap<String, String>,
+        altered: &BTreeMap<String, String>,
+    ) -> Self {
+        let is_shared = |(name, _): &(&String, &String)| {
+            !LOCAL_PREFIXES.iter().any(|it| name.starts_with(it))
+                && !LOCAL_SUFFIXES.iter().any(|it| name.ends_with(it))
+        };
+        let changes =
+            |(name, value): &(&String, &String)| managed.get(*name).or(included.get(*name)) != Some(value);
+        let included = included.iter().filter(is_shared);
+        Self {
+            altered: altered
+                .iter()
+                .filter(is_shared)
+                .filter(changes)
+                .map(|(name, value)| (name.clone(), comparable(name, value)))
+                .collect(),
+            included: included
+                .map(|(name, value)| {
+                    (
+                        name.clone(),
+                        (!managed.contains_key(name)).then(|| comparable(name, value)),
+                    )
+                })
+                .collect(),
+        }
+    }
+
+    /// The parameters that differ, each with a description of this member's value and of the other's.
+    pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a String, [String; 2])> {
+        let both = [self, other];
+        let names = both
+            .iter()
+            .flat_map(|all| all.altered.keys().chain(all.included.keys()));
+        BTreeSet::from_iter(names).into_iter().filter_map(move |name| {
+            let is_managed = both.iter().all(|all| !all.altered.contains_key(name))
+                && both.iter().any(|all| all.included.get(name) == Some(&None));
+            (!is_managed && self.value(name) != other.value(name))
+                .then(|| (name, both.map(|all| all.describe(name))))
+        })
+    }
+
+    fn value(&self, name: &str) -> Option<&String> {
+        self.altered
+            .get(name)
+            .or_else(|| self.included.get(name)?.as_ref())
+    }
+
+    fn describe(&self, name: &str) -> String {
+        let place = if self.altered.contains_key(name) {
+            "by ALTER SYSTEM"
+        } else {
+            "in an included file"
+        };
+        match self.value(name) {
+            None => "not overridden".to_owned(),
+            Some(value) if value.starts_with(DIGEST) => format!("set {place}"),
+            Some(value) => format!("'{value}', set {place}"),
+        }
+    }
+}
+
+fn comparable(name: &str, value: &str) -> String {
+    if shown_parameter(name, value) == value {
+        return value.to_owned();
+    }
+    let digest: String = Sha256::digest(value)
+        .iter()
+        .take(4)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    format!("{DIGEST}{digest}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The settings of the included files, of the node file and of `ALTER SYSTEM`, separated by `|`.
+    fn member(text: &str) -> UnmanagedParameters {
+        let setting = |word: &str| {
+            word.split_once('=')
+                .map(|(name, value)| (name.into(), value.into()))
+        };
+        let places: Vec<BTreeMap<_, _>> = text
+            .split('|')
+            .map(|place| setting(place).into_iter().collect())
+            .collect();
+        UnmanagedParameters::new(&places[0], &places[1], &places[2])
+    }
+
+    #[test]
+    fn only_differences_that_no_node_file_explains_are_found() {
+        for (one, other, expected) in [
+            ("||jit=off", "||", "'off', set by ALTER SYSTEM / not overridden"),
+            (
+                "jit=off||",
+                "||",
+                "'off', set in an included file / not overridden",
+            ),
+            (
+                "|archive_command=a|archive_command=secret",
+                "|archive_command=a|",
+                "set by ALTER SYSTEM / not overridden",
+            ),
+            ("||jit=off", "jit=off||", ""),
+            ("|jit=off|jit=off", "|jit=off|", ""),
+            ("jit=on|jit=off|", "jit=on||", ""),
+            ("||ssl_cert_file=a", "port=1||", ""),
+        ] {
+            let (own, others) = (member(one), member(other));
+            let found: String = own
+                .differences(&others)
+                .map(|(_, values)| values.join(" / "))
+                .collect();
+            assert_eq!(found, expected, "{one} and {other}");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Tests whether the running server could be started again with what is installed now.
+
+use super::{Input, PAUSE_MS, RETRY_MS, THOROUGH_MS};
+use crate::node::operations::blocking;
+use crate::node::periodic::{Change, Check};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Installation, Moment};
+use matriarch_postgres::Installed;
+use std::sync::Arc;
+
+#[derive(Default)]
+pub(super) struct InstalledServer {
+    /// The binaries and the generation of the configuration at the last trial start.
+    tried: Option<(Installed, String)>,
+    due: Moment,
+    has_failed: bool,
+    found: Option<Installation>,
+}
+
+impl Check for InstalledServer {
+    type Input = Input;
+    /// `None` until a trial start has succeeded, or has failed twice.
+    type Value = Option<Installation>;
+    const SUBJECT: &str = "the PostgreSQL installation";
+    const DEADLINE_MS: u64 = 120_000;
+    const DELAY_MS: u64 = PAUSE_MS;
+
+    fn compare(before: &Input, now: &Input) -> Change {
+        Change::of_subject(before.postmaster, now.postmaster)
+    }
+
+    fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    fn pause_ms(&self) -> u64 {
+        PAUSE_MS
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
+        let (Some((ops, probe)), Some(postmaster)) = (&input.server, input.postmaster) else {
+            return Ok(None);
+        };
+        let postgres = ops.postgres.clone();
+        let installed =
+            blocking(move || Ok::<_, matriarch_postgres::PostgresError>(postgres.installed(postmaster)))
+                .await?;
+        let situation = Some((installed, input.generation.clone()));
+        // A trial would compete with the work that follows a promotion.
+        let is_same = self
+            .tried
+            .as_ref()
+            .is_some_and(|(before, _)| *before == installed);
+        if situation == self.tried && clock::now() < self.due || is_same && input.is_changing_primary {
+            return Ok(self.found.clone());
+        }
+        let tried = ops.filter.try_restart(ops.effective(&input.settings)).await?;
+        let has_failed_before = std::mem::replace(&mut self.has_failed, tried.is_err());
+        // A package manager may be in the middle of an update.
+        if tried.is_err() && !has_failed_before {
+            (self.tried, self.found) = (None, None);
+            return Ok(None);
+        }
+        let is_sound = tried.as_ref().is_ok_and(Vec::is_empty);
+        self.due = clock::now().plus(if is_sound { THOROUGH_MS } else { RETRY_MS });
+        self.tried = situation;
+        self.found = Some(Installation {
+            replaced_by: installed
+                .version
+                .filter(|version| installed.is_replaced || *version != probe.server_version),
+            start_error: tried.as_ref().err().map(ToString::to_string),
+            invalid_parameters: tried.unwrap_or_default(),
+        });
+        Ok(self.found.clone())
+    }
+}
