@@ -104,6 +104,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         Operation::Exchange(since) => upgrade::exchange(world, n, id, *since, stage),
         Operation::MaintainPrimary { .. }
         | Operation::Clear
+        | Operation::ArmStandby(_)
         | Operation::SyncStandbySlots(_)
         | Operation::CopySlots { .. }
         | Operation::RestartForParameters(_)

@@ -322,3 +322,27 @@ async fn load_balancers_find_the_synchronous_standbys_by_patronis_probes() {
         assert_eq!(cluster.nodes[primary].rest.patroni(flag).await, None);
     }
 }
+
+/// Commits wait only once the checkpointer has read the names. A frozen one stands in for a long restartpoint.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_is_not_promoted_before_its_checkpointer_knows_of_the_synchronous_mode() {
+    let mut cluster = TestCluster::start(3, Options::long_lease().with("primary_hang_timeout: 0")).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let standbys = cluster.others(old);
+    let frozen: Vec<i32> = standbys
+        .iter()
+        .map(|i| cluster.nodes[*i].postgres.checkpointer_pid())
+        .collect();
+    frozen.iter().copied().for_each(processes::freeze);
+    cluster.configure(old, r#"{"synchronous_mode": "quorum"}"#).await;
+    await_names(&cluster, old, &names(&cluster, "quorum", &standbys)).await;
+    let is_settled = async || cluster.nodes[old].rest.explain("/sync/settled").await.as_deref() == Some("true");
+    cluster.until("a settled quorum", RETURN_S, is_settled).await;
+    cluster.nodes[old].kill_all();
+    let has_logged = |text| standbys.iter().any(|i| cluster.nodes[*i].log().contains(text));
+    let has_reacted = async || has_logged("writing a restartpoint") || has_logged("promoted self");
+    cluster.until("the promotion", FAILOVER_S, has_reacted).await;
+    assert!(!has_logged("promoted self"), "its commits would wait for no standby");
+    frozen.into_iter().for_each(processes::thaw);
+    cluster.await_primary(FAILOVER_S, |i| i != old).await;
+}

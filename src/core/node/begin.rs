@@ -67,6 +67,7 @@ impl Core {
             | Operation::Resume { .. }
             | Operation::Clear
             | Operation::Target(_)
+            | Operation::ArmStandby(_)
             | Operation::Prove { .. } => {}
             Operation::Bootstrap {
                 epoch,
@@ -79,7 +80,10 @@ impl Core {
                 }
                 self.use_epoch(*epoch, Origin::Bootstrap, wanted);
             }
-            Operation::Adopt { epoch, wanted } => self.use_epoch(*epoch, Origin::Bootstrap, wanted),
+            Operation::Adopt { epoch, wanted } => {
+                self.use_epoch(*epoch, Origin::Bootstrap, wanted);
+                self.replication.nameless = true;
+            }
             Operation::Restart { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Restart, wanted),
             Operation::Promote { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Promotion, wanted),
             Operation::ArchiveRemaining(_) => {}
@@ -89,6 +93,7 @@ impl Core {
                 self.replication.configured = Some(wanted.clone());
             }
             Operation::Configure { wanted, answers } => {
+                self.postmaster.is_armed &= !wanted.is_nameless();
                 self.replication.configure(wanted.clone());
                 self.replication.reread &= !*answers;
             }
@@ -236,8 +241,7 @@ impl Core {
         self.record(|ledger| ledger.used = epoch);
         self.actions.push(Action::Arm(epoch));
         self.begin_epoch(epoch);
-        let up = origin == Origin::Promotion;
-        self.replication.configure_first(wanted.clone(), up);
+        self.replication.configure_first(wanted.clone());
         // The server's slots may have been dropped while it was a standby, or never created.
         self.slots.forget();
         self.retries.at.remove(&Kind::Maintain);

@@ -117,6 +117,9 @@ impl Core {
             }
             OperationResult::Started { raised } => {
                 self.server.trouble = None;
+                let written = self.replication.configured.as_ref();
+                self.postmaster.is_armed =
+                    observed.guard.postmaster.is_some() && written.is_some_and(|it| !it.is_nameless());
                 // Only a reload tells the server that its file has other values.
                 self.replication.reread |= raised;
                 if matches!(operation, Operation::RestartStandby { .. }) {
@@ -282,6 +285,9 @@ impl Core {
                 self.actions.call_back(due);
             }
             Operation::MoveData(step) => self.on_moved(*step),
+            Operation::ArmStandby(postmaster) => {
+                self.postmaster.is_armed = observed.guard.postmaster == Some(*postmaster);
+            }
             Operation::Stop(_) | Operation::Cutover { .. } => self.data.set_end(None, observed.now),
             Operation::Exchange(_) => {
                 self.on_exchanged();
@@ -383,6 +389,8 @@ impl Core {
                 self.server.restarts_in_place = None
             }
             Operation::Configure { .. } => self.replication.configured = None,
+            // It is repeated, at the latest by a promotion.
+            Operation::ArmStandby(_) => self.server.trouble = None,
             Operation::SyncStandbySlots(_) | Operation::MaintainPrimary { .. } => self.slots.forget(),
             _ => {}
         }
@@ -399,6 +407,7 @@ impl Core {
             Operation::Clone { .. } | Operation::Rewind { .. } => {}
             // Nothing waits for it.
             Operation::SyncStandbySlots(_)
+            | Operation::ArmStandby(_)
             | Operation::MaintainPrimary {
                 checkpoint: false, ..
             } => return SLOT_SYNC_RETRY_MS,

@@ -283,7 +283,10 @@ impl Core {
             // After an interrupted operation the data is inspected before anything starts.
             Duty::Follow(_) | Duty::StandbyWithoutUpstream if interrupted => vec![Step::Inspect],
             Duty::Follow(_) if self.ledger.is_adopted => vec![Step::TakeOwnership],
-            Duty::Follow(_) => self.follow(observed).map(Step::Begin).into_iter().collect(),
+            Duty::Follow(_) => {
+                let next = self.follow(observed).or_else(|| self.arm_standby(observed));
+                next.map(Step::Begin).into_iter().collect()
+            }
             Duty::StandbyWithoutUpstream => self
                 .start_without_upstream(observed)
                 .map(Step::Begin)
@@ -313,6 +316,7 @@ impl Core {
                 min_lsn: observed.state.min_wal.map(|min| min.lsn),
                 slots: self.slots.needed(observed, true).keep,
                 incomplete: self.slots.incomplete(observed),
+                is_armed: self.postmaster.is_armed,
             },
             (Origin::Bootstrap, false, _) if self.runs_adopted(observed) => {
                 Operation::Adopt { epoch, wanted }
@@ -422,14 +426,18 @@ impl Core {
 
     /// Whether the running proof is not the one that is due.
     fn is_proof_stale(&self, observed: &Observation) -> bool {
-        let running = self.operations.proof.as_ref();
-        let synced = running.and_then(|running| match running.operation {
-            Operation::Prove { synced, .. } => Some(synced),
-            _ => None,
-        });
-        synced.is_some_and(|synced| {
-            !self.is_serving() || due_sync_proof(&observed.state, synced.epoch) != synced
-        })
+        match self.operations.proof.as_ref().map(|running| &running.operation) {
+            Some(Operation::Prove { synced, .. }) => {
+                !self.is_serving() || due_sync_proof(&observed.state, synced.epoch) != *synced
+            }
+            Some(Operation::ArmStandby(postmaster)) => {
+                self.role.epoch().is_some()
+                    || self.operations.stops()
+                    || observed.guard.postmaster != Some(*postmaster)
+                    || self.replication.configured.as_ref().is_some_and(DesiredConfig::is_nameless)
+            }
+            _ => false,
+        }
     }
 
     /// Serves until the checkpoint is written, then stops PostgreSQL for the next primary.
@@ -562,6 +570,17 @@ impl Core {
             }
             _ => None,
         }
+    }
+
+    /// Arms a standby in the background, so that its promotion need not.
+    fn arm_standby(&self, observed: &Observation) -> Option<Operation> {
+        let probe = self.read_back.probe(observed)?;
+        let is_due = !self.postmaster.is_armed
+            && !probe.in_force.names.is_empty()
+            && self.replication.configured.as_ref().is_some_and(|it| !it.is_nameless())
+            && self.operations.proof.is_none()
+            && self.retries.may(Kind::Restartpoint, observed.now);
+        is_due.then_some(Operation::ArmStandby(observed.guard.postmaster?))
     }
 
     /// Whether clients are waiting for a new primary to prove other standbys. This one would only compete with those.

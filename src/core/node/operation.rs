@@ -42,7 +42,7 @@ pub struct DesiredConfig {
 
 impl DesiredConfig {
     /// Whether commits do not wait for standbys under this configuration.
-    pub(super) fn is_nameless(&self) -> bool {
+    pub fn is_nameless(&self) -> bool {
         self.names.as_ref().is_none_or(String::is_empty)
     }
 
@@ -222,7 +222,11 @@ pub enum Operation {
         slots: Vec<MemberName>,
         /// Copies of logical replication slots that lack catalog rows: they must not be used.
         incomplete: Vec<String>,
+        /// Whether the standby needs no [`Operation::ArmStandby`] first.
+        is_armed: bool,
     },
+    /// Make sure that commits on this postmaster would wait for standbys from the moment of its promotion.
+    ArmStandby(i32),
     /// Continue with a primary that ran on while the daemon was restarted.
     Resume {
         /// Its epoch.
@@ -358,7 +362,7 @@ impl Operation {
     /// Where it runs.
     pub fn slot(&self) -> Slot {
         match self {
-            Self::Prove { .. } => Slot::Proof,
+            Self::Prove { .. } | Self::ArmStandby(_) => Slot::Proof,
             Self::Prepare { .. } => Slot::Checkpoint,
             Self::Target(_) => Slot::Auxiliary,
             _ => Slot::Main,
@@ -405,6 +409,7 @@ impl Operation {
                 | Self::Clear
                 | Self::ArchiveRemaining(_)
                 | Self::Prove { .. }
+                | Self::ArmStandby(_)
                 | Self::MaintainPrimary { .. }
                 | Self::SyncStandbySlots(_)
                 | Self::Unblock { .. }
@@ -442,6 +447,7 @@ impl Operation {
             Self::Promise { .. } => Kind::Promise,
             Self::Unblock { .. } => Kind::Unblock,
             Self::Prove { .. } => Kind::Prove,
+            Self::ArmStandby(_) => Kind::Restartpoint,
             Self::RestartForParameters(_) => Kind::Raise,
             Self::Prepare { .. } => Kind::Checkpoint,
             Self::Fence(_) => Kind::Fence,
@@ -476,6 +482,7 @@ pub enum Kind {
     Promise,
     Unblock,
     Prove,
+    Restartpoint,
     Raise,
     Checkpoint,
     Fence,

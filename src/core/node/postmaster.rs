@@ -16,6 +16,8 @@ pub(super) struct Postmaster {
     streamed_in: Option<Epoch>,
     /// The epoch in which it has turned to the archive, until it streams again.
     pub(super) needs_archive_in: Option<Epoch>,
+    /// Whether its checkpointer is known to have read a nonempty `synchronous_standby_names`. Commits wait for no standby before that.
+    pub(super) is_armed: bool,
     /// The dynamic configuration last saved beside its data.
     pub(super) saved_config: Option<String>,
 }
@@ -53,6 +55,7 @@ impl Postmaster {
             return;
         };
         self.timeline = self.timeline.max(probe.timeline);
+        self.is_armed &= !probe.in_force.names.is_empty();
         if let Some(timeline) = self.timeline {
             // The beginning of the timeline proves a promotion, even if the promoted node can no longer report it.
             let known = data.fork.map(|fork| fork.timeline);

@@ -51,11 +51,10 @@ impl Replication {
         self.configured = Some(wanted);
     }
 
-    /// Records that this configuration is written for a server that becomes primary; `up`: it ran as a standby.
-    pub(super) fn configure_first(&mut self, wanted: DesiredConfig, up: bool) {
-        // A promoted standby had names before; a restarted server reads them at its start.
-        let before = self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
-        self.nameless = wanted.is_nameless() || up && before && self.promise.is_none();
+    /// Records that this configuration is written for a server that becomes primary. It reads the names at its start, or is armed before
+    /// its promotion.
+    pub(super) fn configure_first(&mut self, wanted: DesiredConfig) {
+        self.nameless = wanted.is_nameless();
         self.has_begun_epoch = true;
         self.configured = Some(wanted);
     }

@@ -556,10 +556,12 @@ fn described(operation: &Operation) -> String {
             epoch,
             wanted,
             timelines: (from, to),
+            is_armed,
             ..
         } => format!(
-            "promote in epoch {epoch}, timeline {from} to {to}{}",
-            configured(wanted)
+            "promote in epoch {epoch}, timeline {from} to {to}{}{}",
+            configured(wanted),
+            if *is_armed || wanted.is_nameless() { "" } else { ", after a restartpoint" }
         ),
         Operation::Restart { epoch, wanted, .. } => {
             format!("restart in epoch {epoch}{}", configured(wanted))

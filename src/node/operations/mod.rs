@@ -134,6 +134,7 @@ async fn perform(
             min_lsn,
             slots,
             incomplete,
+            is_armed,
         } => {
             let work = promote::promote(
                 ops.clone(),
@@ -141,6 +142,7 @@ async fn perform(
                 epoch,
                 timelines,
                 min_lsn,
+                is_armed,
                 (slots, incomplete, successors),
             );
             Unblocker::new(&ops, true).during(work).await
@@ -180,6 +182,7 @@ async fn perform(
             missing,
             stranded,
         } => permanent_slots::copy(&ops, &wanted, missing, stranded).await?,
+        Operation::ArmStandby(_) => to_result(ops.session.arm().await),
         Operation::Prove { proof, .. } => to_result(ops.session.prove(&proof).await),
         Operation::Prepare {
             before: Before::Cutover(cutover),

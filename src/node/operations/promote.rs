@@ -27,6 +27,7 @@ pub(super) async fn promote(
     epoch: Epoch,
     (current, target): (Timeline, Timeline),
     min_lsn: Option<Lsn>,
+    is_armed: bool,
     (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
 ) -> OperationResult {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
@@ -53,9 +54,13 @@ pub(super) async fn promote(
             Some(_) => ops.configure_verified(&wanted).await,
             None => Ok(()),
         };
-        let may_overlap = can_reload && wanted.may_follow_promotion(&probe);
+        let may_overlap = is_armed && can_reload && wanted.may_follow_promotion(&probe);
         if !may_overlap {
             configure().await?;
+        }
+        if !wanted.is_nameless() && (!is_armed || probe.in_force.names.is_empty()) {
+            tracing::info!("writing a restartpoint, so that commits wait for the synchronous standbys from the start");
+            ops.session.arm().await?;
         }
         let (received, is_replayed) = verify_wal(&ops, probe, min_lsn.unwrap_or_default())
             .await

@@ -48,6 +48,18 @@ impl Session {
         with_timeout(what, timeout, attempt(proof, &self.connections, ahead)).await
     }
 
+    /// Carries out step 2 on a standby that has loaded a nonempty `synchronous_standby_names`.
+    pub async fn arm(&self) -> Result<(), PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?.client;
+            if read_names(&live).await?.is_empty() {
+                return Err(PostgresError::Misconfigured("synchronous_standby_names is empty".to_owned()));
+            }
+            live.run("perform a restartpoint", "CHECKPOINT").await
+        };
+        with_timeout("the restartpoint", CHECKPOINT_TIMEOUT, work).await
+    }
+
     /// Carries out step 1 of the next proof in advance, after a reload. The proof repeats it if it is for other names.
     pub async fn prepare_proof(&self) -> Result<(), PostgresError> {
         let work = async {
