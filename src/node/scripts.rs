@@ -71,7 +71,8 @@ impl Scripts<'_> {
             return Ok(());
         };
         let (dsn, pgpass) = self.postgres.script_login().map_err(Failure::transient)?;
-        let env = [("PGPASSFILE", pgpass)];
+        // No standby exists yet.
+        let env = [("PGPASSFILE", pgpass), ("PGOPTIONS", "-c synchronous_commit=local".into())];
         let result = self
             .postgres
             .run_command(line, &[dsn], &env, POST_BOOTSTRAP)

@@ -191,8 +191,10 @@ fn names(observed: &Observation) -> Option<String> {
         Some(standby) => standby.synchronous,
         None => observed.settings.synchronous_mode != SyncMode::Off,
     };
-    // The members of a standby cluster prepare for its promotion in the same way.
-    if !(observed.state.sync.is_on() || configured && observed.state.primacy.is_standby()) {
+    // The members of a standby cluster prepare for its promotion in the same way. In strict mode, commits wait for the first quorum.
+    let settings = &observed.settings;
+    let is_strict = settings.synchronous_mode_strict && settings.standby_cluster.is_none();
+    if !(observed.state.sync.is_on() || configured && (is_strict || observed.state.primacy.is_standby())) {
         return None;
     }
     let is_own = |quorum: &&Quorum| observed.is_holder() && quorum.primary == observed.config.name;
