@@ -16,7 +16,7 @@ use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
 use super::requests;
 use super::vip_lease::VipLease;
-use super::{disk, probe, reachability, self_tests};
+use super::{disk, last_seen, probe, reachability, self_tests};
 use crate::certificates::Certificates;
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
@@ -32,7 +32,7 @@ use matriarch_core::cluster::{
 use matriarch_core::config::{Config, Effective, VipRole};
 use matriarch_core::decide::remote::RemoteServer;
 use matriarch_core::node::{
-    Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
+    Action, Core, Event, GroupObservation, HolderObservation, LastSeen, LeaderAnswer, Observation, Operation,
     OperationResult, Probed, ServerObservation, Slot, Unfit,
 };
 use matriarch_guard::{GuardState, Signal, WatchdogState};
@@ -170,6 +170,7 @@ pub struct Driver {
     inputs: Inputs,
     results: mpsc::Sender<Event>,
     postmaster: watch::Sender<Option<i32>>,
+    last_seen: watch::Sender<LastSeen>,
     /// PostgreSQL's binaries with the node file in force, for the tasks beside the loop.
     postgres: watch::Sender<Option<Postgres>>,
     jobs: [Option<Job>; 4],
@@ -220,6 +221,9 @@ impl Driver {
             survey: surveyed,
         };
         tokio::spawn(poller.run());
+        let dir = &parts.config.raft.data_dir;
+        let (last_seen, records) = watch::channel(last_seen::read(dir));
+        tokio::spawn(last_seen::write(dir.clone(), records));
         Self {
             inputs: Inputs {
                 guard,
@@ -232,6 +236,7 @@ impl Driver {
             postgres,
             results: sender,
             postmaster,
+            last_seen,
             jobs: Default::default(),
             sweep: None,
             callbacks: Callbacks::default(),
@@ -259,6 +264,7 @@ impl Driver {
         let running = armed.map(|(epoch, _)| epoch);
         let observed = self.observe();
         let mut core = Core::new(self.parts.run, self.parts.ledger.1.clone(), running, &observed);
+        core.recall(self.last_seen.subscribe().latest());
         let mut event = Event::Observe;
         let mut is_stopping = false;
         while !self.step(&mut core, event).await? {
@@ -493,6 +499,7 @@ impl Driver {
         let lease = &self.parts.held_lease;
         match action {
             Action::Record(facts) => self.record(facts).await?,
+            Action::RecordSeen(record) => drop(self.last_seen.send_replace(record)),
             Action::Arm(epoch) if !lease.enforce(epoch) => {
                 return Ok(Outcome::Dropped(Event::ArmFailed(epoch)));
             }

@@ -27,6 +27,7 @@ mod gap;
 pub mod group_conflict;
 pub mod guard_settings;
 pub mod held_lease;
+mod last_seen;
 pub mod lateness;
 pub mod ledger;
 mod local_settings;

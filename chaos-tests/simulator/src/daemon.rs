@@ -208,6 +208,7 @@ fn execute(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
             world.soon(900, 1_100, Event::BootDaemon(n));
         }
         Action::Arm(_)
+        | Action::RecordSeen(_)
         | Action::Callback(..)
         | Action::Answer { .. }
         | Action::LogPortOwner

@@ -205,6 +205,21 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
         await_names(&cluster, old, &both).await;
         assert_eq!(node.postgres.sql("SHOW synchronous_commit").await.unwrap(), "on");
     }
+    // A change that is reverted before the daemon returns.
+    let logs: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
+    cluster.nodes[old].kill_daemon();
+    for change in ["SET synchronous_standby_names = ''", "RESET synchronous_standby_names"] {
+        let server = &cluster.nodes[old].postgres;
+        server.sql(&format!("ALTER SYSTEM {change}")).await.unwrap();
+        server.sql("SELECT pg_reload_conf()").await.unwrap();
+    }
+    await_names(&cluster, old, &both).await;
+    cluster.nodes[old].start();
+    let counts_again = async || {
+        let rest = &cluster.nodes[old].rest;
+        was_alone_and_proved_more(&cluster, &logs) && rest.explain("/sync/quorums/0/count").await.as_deref() == Some("1")
+    };
+    cluster.assert_eventually("the reload is noticed", RETURN_S, counts_again).await;
     cluster.nodes[old].kill_all();
     clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;

@@ -158,8 +158,9 @@ async fn lose_unseen(
     await_received(cluster, primary, ahead).await;
     take_away(&mut cluster.nodes[ahead]);
     cluster.nodes[primary].kill_all();
-    // Only the data: with an old Raft store too, the two would have no majority.
+    // The node's own record does not show the loss either. With an old Raft store too, the two would have no majority.
     restore(&old, [cluster.nodes[primary].data_dir()]);
+    let _ = std::fs::remove_file(cluster.nodes[primary].dir.join("raft/last-seen.json"));
     for node in [primary, behind] {
         cluster.nodes[node].start();
     }
@@ -168,6 +169,49 @@ async fn lose_unseen(
         .until("the primary serves its old data", FAILOVER_S, serves)
         .await;
     insert(cluster, primary, 20_000).await;
+}
+
+/// Each of the two copies that have acknowledged a commit returns without it, while the other is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_data_directory_does_not_vouch_for_the_commits_that_it_has_lost() {
+    let options = Options::synchronous("quorum").with("synchronous_standby_timeout: 60");
+    let (mut cluster, _) = filled(options).await;
+    for (is_primary_restored, expected) in [(false, "2000"), (true, "3000")] {
+        let primary = cluster.await_converged(RETURN_S).await;
+        let [ahead, behind] = cluster.others(primary)[..] else { unreachable!() };
+        let counted = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+        let both_count = async || sql(&cluster, primary, counted).await == "2";
+        cluster.until("both standbys count", RETURN_S, both_count).await;
+        let [restored, intact] = if is_primary_restored { [primary, ahead] } else { [ahead, primary] };
+        let old = cluster.dir().join("snapshot");
+        cluster.nodes[behind].kill_all();
+        snapshot(&cluster.nodes[restored], &old);
+        insert(&cluster, primary, 1_000).await;
+        let end = sql(&cluster, primary, "SELECT pg_current_wal_flush_lsn() - '0/0'").await;
+        let file = cluster.nodes[restored].dir.join("raft/last-seen.json");
+        let is_recorded = async || {
+            let record: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).unwrap_or_default();
+            record["flushed"]["lsn"].as_u64() >= end.parse().ok()
+        };
+        cluster.holds_within(10, is_recorded).await;
+        for node in [intact, restored] {
+            cluster.nodes[node].kill_all();
+        }
+        restore(&old, [cluster.nodes[restored].data_dir()]);
+        let mark = cluster.nodes[restored].log().len();
+        for node in [restored, behind] {
+            cluster.nodes[node].start();
+        }
+        let is_blocked = async || {
+            let explained = cluster.nodes[behind].rest.get("/explain").await.unwrap_or_default().1;
+            cluster.nodes[restored].log_since(mark).contains("it has lost WAL") && explained.contains("failover is blocked")
+        };
+        let is_decided = async || is_blocked().await || cluster.primary().await.is_some();
+        cluster.until("a decision", RETURN_S, is_decided).await;
+        assert_eq!(cluster.primary().await, None, "an acknowledged commit is lost");
+        cluster.nodes[intact].start();
+        await_rows(&cluster, expected).await;
+    }
 }
 
 /// What a returning standby does with its data, by its log after `mark`.

@@ -15,6 +15,7 @@ use matriarch_core::cluster::survivor::SurvivorData;
 use matriarch_core::cluster::{MemberName, Pause, Settings, State};
 use matriarch_core::config::{self, Config};
 use matriarch_core::decide::lease;
+use matriarch_core::node::LastSeen;
 use matriarch_postgres::{DataDir, PostgresError};
 use matriarch_raft::{Recovered, StartError};
 use std::path::PathBuf;
@@ -118,6 +119,9 @@ impl Recover {
         let line = format!("Waiting {wait} ms for all leases granted by other nodes to expire.");
         console.say(&line)?;
         std::thread::sleep(Duration::from_millis(wait));
+        // The survivor continues with the WAL that it has.
+        let seen = config.raft.data_dir.join(LastSeen::FILE);
+        matriarch_base::durable::remove(&seen).map_err(|why| refused!("could not remove {}: {why}", seen.display()))?;
         Ok(envelope::seal(Kind::State, &next))
     }
 }

@@ -107,7 +107,7 @@ pub(super) fn alone(view: &View<'_>) -> Option<Verdict> {
     let only = Quorum::only(holder.clone(), Some(view.state.member(holder)?.info.incarnation?));
     let recorded = !view.state.sync.is_on() || view.state.sync.quorums.contains(&only);
     (!recorded).then_some(())?;
-    let reason = format!("{holder} acknowledged commits without its standbys: {why}");
+    let reason = format!("{holder} may have acknowledged commits without its standbys: {why}");
     propose(Act::AddQuorum { quorum: Some(only) }, reason)
 }
 

@@ -42,6 +42,8 @@ pub enum Event {
 pub enum Action {
     /// Write these facts to the ledger; nothing that follows happens before they are on disk.
     Record(LedgerRecord),
+    /// Write this record in the background.
+    RecordSeen(super::LastSeen),
     /// Have the guard enforce the lease of this epoch. If it refuses, nothing that follows is done.
     Arm(Epoch),
     /// Have the guard drop its deadline, because no process of a primary is left.

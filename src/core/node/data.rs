@@ -58,6 +58,8 @@ pub(super) struct DataDirStatus {
     pub(super) last_read: Option<(WalEnd, Option<Lsn>)>,
     /// Whether whole records were received after the end that was last read.
     pub(super) is_damaged: bool,
+    /// Where the WAL ends and how far it had been flushed, if whole records are missing and that has not been handled.
+    pub(super) shortfall: Option<(WalEnd, WalEnd)>,
     /// Position at which the recovery of the stopped server would start.
     pub(super) redo: Option<Lsn>,
     /// Whether it was a standby when it last ran, or will be one at its next start.

@@ -195,6 +195,9 @@ impl Core {
         self.data.is_damaged = left.is_some_and(|left| left.is_damaged);
         self.data.redo = left.map(|left| left.redo);
         self.data.fork = fork;
+        if let Some(left) = left.filter(|_| observed.guard.postmaster.is_none()) {
+            self.check_known_flush(left);
+        }
     }
 
     fn on_promoted(

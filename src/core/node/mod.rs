@@ -38,6 +38,7 @@ mod finish;
 mod guard_pulse;
 mod health;
 mod impostors;
+mod last_seen;
 pub mod lease;
 pub mod ledger;
 mod next;
@@ -72,6 +73,7 @@ mod wal_check;
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
 pub use health::{DiskCheck, DiskUse};
+pub use last_seen::LastSeen;
 pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
@@ -123,6 +125,7 @@ const FAREWELL_MS: u64 = 1_000;
 pub struct Core {
     /// Facts that survive a restart.
     ledger: LedgerRecord,
+    recorder: last_seen::Recorder,
 
     // Replaced as a whole when their subject changes.
     copy: DataCopy,
@@ -292,6 +295,7 @@ impl Core {
                 lines: Lines::default(),
             },
             actions: Actions::default(),
+            recorder: last_seen::Recorder::default(),
             ledger,
         }
     }
@@ -388,6 +392,7 @@ impl Core {
         let due = self.callbacks.update(self.process(observed), runs_epoch, leads);
         self.actions.call_back(due);
         self.compare_settings(observed);
+        self.record_seen(observed);
         self.bind_lease(observed);
         self.note_repair(observed);
         self.cancel_sourceless_reinit(observed);
@@ -582,6 +587,7 @@ impl Core {
         let written = self.replication.configured.as_ref();
         let expected = Expected {
             is_primary: self.role.is_verified_primary(),
+            was_reloaded: self.recorder.seen.predates_reload(&probe),
             has_promised: promise.is_some() && promise == observed.state.primacy.fencing(),
             config: written.filter(|_| !self.replication.reread),
         };
@@ -589,7 +595,7 @@ impl Core {
             match finding {
                 Finding::Unreplicated(why) => {
                     self.actions.warn(format!(
-                        "{why}: commits were acknowledged without standbys, so only this node may be \
+                        "{why}: commits may have been acknowledged without standbys, so only this node may be \
                          primary for now"
                     ));
                     self.abort(Slot::Proof);

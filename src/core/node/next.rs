@@ -196,7 +196,7 @@ impl Core {
             && self.retries.may(Kind::ReadEnd, observed.now);
         let of_stopped = reads.then_some(Operation::ReadEnd {
             near: self.wal.last_location,
-            received: None,
+            received: self.known_flush().map(|flushed| flushed.lsn),
             timeline: data.timeline,
         });
         of_stopped.or_else(|| self.read_received_wal(observed))

@@ -172,7 +172,7 @@ pub enum Operation {
     ReadEnd {
         /// A position near it.
         near: Option<Lsn>,
-        /// How much a running standby has received.
+        /// How much a running standby has received, or a stopped server had flushed.
         received: Option<Lsn>,
         /// The newest timeline known in the data directory.
         timeline: Option<Timeline>,

@@ -34,6 +34,8 @@ const RETRY_MS: u64 = 10_000;
 enum UnreplicatedCause {
     /// `synchronous_standby_names` was not the agreed value.
     Names(String),
+    /// The settings were reloaded while no daemon was running, and may have been others in between.
+    Reload,
     /// Sessions do not wait for standbys.
     Commits(String),
     /// Another server streams under the name of this synchronous standby.
@@ -61,6 +63,8 @@ pub(super) struct ReadBack {
 pub(super) struct Expected<'a> {
     /// Whether it is a verified primary.
     pub(super) is_primary: bool,
+    /// Whether it has reloaded its settings since a daemon last verified them.
+    pub(super) was_reloaded: bool,
     /// Whether a fencing promise is in force.
     pub(super) has_promised: bool,
     /// The configuration last written, unless it is being written again.
@@ -97,6 +101,7 @@ impl ReadBack {
     pub(super) fn alone(&self) -> Option<String> {
         self.alone.as_ref().map(|why| match why {
             UnreplicatedCause::Names(names) => format!("synchronous_standby_names was changed to '{names}'"),
+            UnreplicatedCause::Reload => "the configuration was reloaded while the daemon was down".to_owned(),
             UnreplicatedCause::Commits(value) => format!("synchronous_commit was changed to {value}"),
             UnreplicatedCause::Impostor(name) => format!("another server streams under the name of {name}"),
         })
@@ -127,7 +132,7 @@ impl ReadBack {
         let is_settled = is_recorded(observed)
             && matches!(
                 self.alone,
-                Some(UnreplicatedCause::Names(_) | UnreplicatedCause::Impostor(_))
+                Some(UnreplicatedCause::Names(_) | UnreplicatedCause::Reload | UnreplicatedCause::Impostor(_))
             );
         if !observed.was_primary() || !sync.is_on() {
             self.impostors = Impostors::default();
@@ -151,7 +156,7 @@ impl ReadBack {
         probe: &Probe,
         expected: Expected<'_>,
     ) -> Vec<Finding> {
-        self.is_unchecked = false;
+        let is_suspect = std::mem::take(&mut self.is_unchecked) && expected.was_reloaded;
         let mut found = Vec::new();
         if observed.was_primary() && expected.is_primary && !probe.in_recovery && observed.state.sync.is_on()
         {
@@ -166,7 +171,7 @@ impl ReadBack {
                     .iter()
                     .map(|name| Finding::NeedsOperator(impostors::warning(name))),
             );
-            found.extend(self.find_unreplicated_commits(observed, &probe.in_force));
+            found.extend(self.find_unreplicated_commits(observed, &probe.in_force, is_suspect));
         }
         if expected.has_promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
             found.push(Finding::PromiseVoid);
@@ -188,13 +193,15 @@ impl ReadBack {
         found
     }
 
-    fn find_unreplicated_commits(&mut self, observed: &Observation, found: &InForce) -> Option<Finding> {
+    fn find_unreplicated_commits(&mut self, observed: &Observation, found: &InForce, was_reloaded: bool) -> Option<Finding> {
         let recorded = is_recorded(observed);
         let why = if !recorded && !sync::is_agreed(&found.names, &observed.state.sync, &observed.config.name)
         {
             Some(UnreplicatedCause::Names(found.names.clone()))
         } else if is_weak(observed, &found.commits) {
             Some(UnreplicatedCause::Commits(found.commits.clone()))
+        } else if was_reloaded && !recorded {
+            Some(UnreplicatedCause::Reload)
         } else {
             let quorums = &observed.state.sync.quorums;
             let counts = |name: &MemberName| quorums.iter().any(|quorum| quorum.members.contains_key(name));

@@ -151,8 +151,7 @@ impl Core {
             .filter(|promise| Some(promise.epoch) == observed.state.primacy.fencing())?;
         Some(format!(
             "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start \
-             the former primary. Do not restart this member before there is a primary: the commits after \
-             the damage could then be lost unnoticed",
+             the former primary",
             promise.damaged_until?, promise.end.lsn
         ))
     }

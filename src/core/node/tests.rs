@@ -122,7 +122,9 @@ impl Fixture {
             }
         }
         self.update();
+        let seen = self.core.recorder.seen.clone();
         self.core = Core::new(6, self.ledger.clone(), running, &self.observed);
+        self.core.recall(seen);
     }
 
     fn update(&mut self) {
@@ -171,7 +173,7 @@ impl Fixture {
                         events.extend(result.map(|result| Event::Checked(check.clone(), result)));
                     }
                     Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
-                    Action::Publish { .. } | Action::Abort(Slot::Auxiliary) => {}
+                    Action::Publish { .. } | Action::RecordSeen(_) | Action::Abort(Slot::Auxiliary) => {}
                     Action::Begin(Operation::Target(work)) if work.duty == TargetDuty::Inspect => {
                         events.extend(self.inspect_target())
                     }
@@ -304,7 +306,7 @@ impl Fixture {
                 end.map(|end| WalOnDisk {
                     end,
                     redo: end.lsn,
-                    is_damaged: false,
+                    is_damaged: value("damaged").is_some(),
                 }),
                 value("fork").map(fork),
             ),
@@ -497,6 +499,8 @@ impl Fixture {
                     "receiver" => probe.wal_receiver = Some(value.to_owned()),
                     "conflict" => probe.replay_conflict = value != "no",
                     "awaits" => probe.awaits_wal = value != "no",
+                    "system" => probe.system_id = Some(number(value)),
+                    "reloaded" => probe.loaded_us += 1,
                     "restores" => probe.restores = true,
                     "at" => probe.location = Some(value.parse().unwrap()),
                     "received" => probe.received = Some(value.parse().unwrap()),

@@ -115,6 +115,7 @@ impl Core {
         if !self.caught_up || self.data.system_id() != observed.state.system_id {
             return;
         }
+        self.handle_shortfall(observed);
         let probe = observed.probe().filter(|probe| probe.in_recovery && !is_down);
         let replayed = probe.and_then(|probe| probe.replayed);
         let own = match probe.and_then(|probe| probe.timeline).zip(replayed) {

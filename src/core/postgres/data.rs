@@ -58,7 +58,7 @@ pub struct WalOnDisk {
     pub end: WalEnd,
     /// The position where its recovery would begin.
     pub redo: Lsn,
-    /// A running standby has received whole records after `end`.
+    /// Whole records after `end` had been flushed.
     pub is_damaged: bool,
 }
 

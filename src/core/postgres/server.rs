@@ -36,6 +36,8 @@ pub struct Probe {
     pub sender_host: Option<String>,
     /// The start time of the postmaster, as `2026-11-21 02:41:13.370277+00:00`.
     pub start_time: String,
+    /// When the session last loaded the configuration, microseconds since 1970. That is never before the postmaster did.
+    pub loaded_us: i64,
     /// `server_version_num`.
     pub server_version: u32,
     /// Database system identifier.

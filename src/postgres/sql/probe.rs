@@ -47,7 +47,8 @@ SELECT s.standby,
   pg_catalog.current_setting('matriarch.cluster', true) AS cluster,
   pg_catalog.current_setting('fsync')::boolean AS fsync,
   pg_catalog.current_setting('full_page_writes')::boolean AS full_pages,
-  pg_catalog.pg_conf_load_time()::text AS loaded
+  pg_catalog.pg_conf_load_time()::text AS loaded,
+  (extract(epoch FROM pg_catalog.pg_conf_load_time()) * 1000000)::bigint AS loaded_us
 FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby OFFSET 0) s
 LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true
 LEFT JOIN LATERAL (SELECT wait_event_type, wait_event FROM pg_catalog.pg_stat_get_activity(NULL)
@@ -117,6 +118,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         latest_end: lsn("latest_end")?,
         sender_host: row.try_get("sender_host")?,
         start_time: row.try_get("start_time")?,
+        loaded_us: row.try_get("loaded_us")?,
         server_version: number("server_version")?
             .and_then(|number| u32::try_from(number).ok())
             .unwrap_or(0),
