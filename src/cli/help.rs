@@ -34,7 +34,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "procedure",
         ],
     ),
-    ("Installation", &["init", "check", "migrate", "run", "demo"]),
+    (
+        "Installation",
+        &["init", "check", "migrate", "run", "stop", "demo"],
+    ),
     (
         "Backups and disaster recovery",
         &["backup", "restore", "bootstrap", "recover"],

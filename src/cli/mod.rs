@@ -157,6 +157,8 @@ pub enum Command {
     Bootstrap(At<commands::bootstrap::Bootstrap>),
     /// Recover the cluster from one surviving node after a permanent loss of the majority
     Recover(commands::recover::Recover),
+    /// Stop the processes that this node's daemon has left running
+    Stop(commands::stop::Stop),
     /// Explain the current cluster state and which members can be promoted
     Explain(At<commands::explain::Explain>),
     /// Print completions for a shell
@@ -202,6 +204,7 @@ impl Command {
             Self::Demo(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Init(command) => command.execute(console)?,
             Self::Recover(command) => command.execute(console)?,
+            Self::Stop(command) => command.execute(console)?,
             Self::FenceNotice(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Completions(command) => command.execute(definition(console.program), console)?,
             Self::Man(command) => command.execute(definition(console.program), console)?,

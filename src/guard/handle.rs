@@ -184,6 +184,15 @@ impl Guard {
         }
     }
 
+    /// Like [`attach`](Self::attach), but starts no guard if none is running.
+    pub async fn find(options: GuardOptions) -> Result<Option<Self>, GuardError> {
+        match matriarch_base::helper::connect_unchecked(&options.dir, &crate::wire::NAMES).await {
+            Ok(stream) => drop(stream),
+            Err(_) => return Ok(None),
+        }
+        Self::attach(options).await.map(Some)
+    }
+
     /// Makes the guard exit; refused while a postmaster runs or a deadline is armed.
     pub async fn quit(self) -> Result<(), GuardError> {
         self.ask("quit", RequestKind::Quit, QUICK_MS).await.map(drop)

@@ -424,8 +424,6 @@ pub struct InjectedFault {
     pub nodes: Vec<usize>,
     /// Nodes that it leaves without a majority. They must acknowledge no write from one ttl later until it is undone.
     pub without_majority: Vec<usize>,
-    /// Whether the cluster was paused meanwhile, so that a primary on these nodes may have had no deadline.
-    pub overlaps_pause: bool,
     /// What undoes it.
     pub undo_steps: Vec<UndoStep>,
 }
@@ -436,7 +434,6 @@ impl InjectedFault {
         Self {
             fault,
             since: boot_ns(),
-            overlaps_pause: false,
             evidence,
             nodes,
             without_majority: Vec::new(),

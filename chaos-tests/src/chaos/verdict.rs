@@ -173,7 +173,6 @@ pub fn check(
         history,
         final_state,
         &acknowledged,
-        faults,
         mode,
         ttl_ms,
         &mut verdict,
@@ -335,26 +334,18 @@ fn lists(
     history: &History,
     final_state: &FinalState,
     acknowledged: &[Call],
-    faults: &[UndoneFault],
     mode: Mode,
     ttl_ms: u64,
     verdict: &mut Verdict,
 ) {
     let firsts = first_of_each_timeline(acknowledged);
-    // A deposed primary may answer reads until its lease is over. A lease from a pause lasts until the node learns of its end.
+    // A deposed primary may answer reads until its lease is over.
     let lease_ns = ttl_ms * 1_000_000 + SLACK_NS;
-    let missed_resume = |call: &Call| {
-        faults.iter().any(|UndoneFault { injected, over, .. }| {
-            injected.overlaps_pause
-                && injected.nodes.contains(&call.node)
-                && (injected.since..over + lease_ns).contains(&call.begin)
-        })
-    };
     let stale = |call: &Call| {
         let younger = firsts.range(call.timeline + 1..).map(|(_, end)| *end).min();
         call.timeline != 0
             && younger
-                .is_some_and(|end| call.end > end && (call.begin < end + lease_ns || missed_resume(call)))
+                .is_some_and(|end| call.end > end && call.begin < end + lease_ns)
     };
     let kept: Vec<&ListTxn> = history
         .lists

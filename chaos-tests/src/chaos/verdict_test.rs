@@ -213,27 +213,14 @@ fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_past_t
 }
 
 #[test]
-fn a_stale_read_after_the_lease_is_a_violation_unless_the_node_missed_the_end_of_a_pause() {
+fn a_stale_read_after_the_lease_is_a_violation() {
     let mut history = two_writes();
     history.lists[1].call = call(1, 3_000, 3_001, OperationOutcome::Ok, 2, 200);
     history.lists.push(ListTxn {
         call: call(0, 8_000, 8_001, OperationOutcome::Ok, 1, 100),
         steps: vec![Step::Read(1, vec![10])],
     });
-    let passes = |overlaps_pause, node, over_s: u64| {
-        let fault = UndoneFault {
-            injected: InjectedFault {
-                since: 1_000_000_000,
-                overlaps_pause,
-                ..InjectedFault::new(Fault::KillDaemon, vec![node], String::new(), Vec::new())
-            },
-            until: over_s * 1_000_000_000,
-            over: over_s * 1_000_000_000,
-        };
-        violations(&history, &final_state(&[10, 11]), &[fault], Mode::Quorum).is_empty()
-    };
-    assert!(passes(true, 0, 9));
-    assert!(!passes(false, 0, 9) && !passes(true, 2, 9) && !passes(true, 0, 4));
+    assert!(!violations(&history, &final_state(&[10, 11]), &[], Mode::Quorum).is_empty());
 }
 
 #[test]

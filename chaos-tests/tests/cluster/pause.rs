@@ -1,8 +1,8 @@
 //! Maintenance mode: no automatic action until the resume, whatever happens to PostgreSQL and the daemons.
 
-use crate::{Clients, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::{TestCluster, plain};
+use matriarch_chaos::{Options, TestCluster, plain, processes};
 use std::time::Duration;
 
 async fn pause(cluster: &TestCluster, node: usize, value: &str) {
@@ -248,4 +248,44 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
         "the primary changed: {}",
         cluster.diagnostics().await
     );
+}
+
+/// Nothing would stop the former primary, so a synchronous mode does not replace it either.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_does_not_end_without_the_primary_and_stop_ends_what_its_daemon_has_left() {
+    let options = Options {
+        sections: "proxy:\n  rw: {ip}:5000\n".to_owned(),
+        ..Options::synchronous("quorum")
+    };
+    let mut cluster = TestCluster::start(3, options).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let to = cluster.others(old)[0];
+    let clients = Clients::start(&cluster).await;
+    let file = cluster.nodes[old].file().display().to_string();
+    pause(&cluster, to, "true").await;
+    await_flag(&cluster, true).await;
+    cluster.nodes[old].terminate();
+    cluster.nodes[old].await_exit().await;
+    let (code, printed) = cluster.nodes[to].try_command("resume").await;
+    let named = format!("until primary {} has confirmed", cluster.nodes[old].name);
+    assert!(code != 0 && printed.contains(&named), "{printed}");
+    assert_eq!(cluster.primary().await, None, "there are two primaries");
+
+    let running = cluster.nodes[to].file().display().to_string();
+    let (code, printed) = matriarch(&["stop", &running]).await;
+    assert!(code != 0 && printed.contains("is running"), "{printed}");
+    let (code, printed) = matriarch(&["stop", &file, "--keep-postgres"]).await;
+    assert!(code == 0 && printed.contains("Stopped the proxy"), "{printed}");
+    cluster.nodes[old].postgres.sql("SELECT 1").await.unwrap();
+    let (code, printed) = matriarch(&["stop", &file]).await;
+    assert_eq!(code, 0, "{printed}");
+    let is_gone = async || processes::of(&cluster.nodes[old].dir).is_empty();
+    cluster.assert_eventually("no process is left", 20, is_gone).await;
+
+    let name = &cluster.nodes[to].name;
+    cluster.nodes[to].command(&format!("failover --candidate {name} --force")).await;
+    clients.await_writes(&cluster).await;
+    cluster.nodes[old].start();
+    cluster.await_converged(RETURN_S).await;
+    clients.verify(&cluster).await.0.assert_nothing_lost();
 }

@@ -37,6 +37,7 @@ pub(super) mod show_config;
 pub(super) mod site;
 pub(super) mod site_switch;
 pub(super) mod status;
+pub(super) mod stop;
 pub(super) mod switchover;
 pub(super) mod upgrade;
 pub(super) mod version;

@@ -7,12 +7,16 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
+use matriarch_core::cluster::Code;
+use matriarch_core::health::Health;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Interval between two checks of `--wait`.
+/// Interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long `resume` waits for the primary, ms.
+const CONFIRMATION_MS: u64 = 10_000;
 
 /// Pause or resume automatic failover.
 #[derive(Args, Debug)]
@@ -52,6 +56,10 @@ impl Pause {
             ))?;
             return Ok(CommandStatus::Refused);
         }
+        if !paused && let Some(why) = await_end(&mut cluster).await {
+            console.say(&format!("Failed: {why}"))?;
+            return Ok(CommandStatus::Refused);
+        }
         if self.wait {
             console.say(&format!(
                 "'{verb}' request sent, waiting until it is recognized by all nodes"
@@ -67,6 +75,28 @@ impl Pause {
         }
         console.say(&format!("Success: cluster management is {state}"))?;
         Ok(CommandStatus::Success)
+    }
+}
+
+/// Waits until the primary has confirmed the end of the pause; otherwise returns why it has not.
+async fn await_end(cluster: &mut Cluster) -> Option<String> {
+    let deadline = clock::now().plus(CONFIRMATION_MS);
+    loop {
+        let reply = cluster.send_any(None, &ApiRequest::get("/status")).await.ok();
+        // Patroni has no such endpoint, and confirms nothing.
+        if reply.as_ref().is_some_and(|reply| reply.status == 404) {
+            return None;
+        }
+        let why = match reply.and_then(|reply| serde_json::from_str::<Health>(&reply.text).ok()) {
+            Some(health) if health.is_current => {
+                health.conditions.into_iter().find(|it| it.code == Code::Paused)?.to_string()
+            }
+            _ => "could not determine whether the pause has ended. Hint: run `matriarch status`".to_owned(),
+        };
+        if clock::now() >= deadline {
+            return Some(why);
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! While the cluster is paused the primary has no deadline, so no elapsed time proves that it does not write. This
 //! ends only when the primary reports that it has a deadline again, at the revision of the resume. Until then primacy
-//! moves only if the holder ends its epoch, on the copies' proof, or with an operator's explicit consent.
+//! moves only if the holder ends its epoch, or at an operator's request.
 
 use super::ids::Revision;
 use serde::{Deserialize, Serialize};

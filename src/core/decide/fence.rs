@@ -136,8 +136,12 @@ fn may_begin(view: &View<'_>) -> bool {
     let Some((name, epoch)) = view.state.primacy.held() else {
         return false;
     };
+    // Nothing would stop a primary without a deadline from serving reads and keeping the virtual IP, so only an operator replaces it.
+    let is_requested = view.state.switchover.as_ref().is_some_and(|it| it.under_way.is_some());
+    if view.state.pause.is_unbounded() && view.ended().is_none() && !is_requested {
+        return false;
+    }
     let by_proof = view.settings.fence_after_ms > 0;
-    // The proof needs no clock, so after a pause the primary's missing deadline is not waited for.
     let patient_until = if by_proof && !view.state.pause.is_on() {
         view.leases_expire_at()
     } else {

@@ -1,7 +1,7 @@
 //! Which further failure would the cluster survive?
 
 use super::{Evidence, list, measurements, running};
-use crate::cluster::{Code, Condition, Fitness, LASTING_MS, MemberName, Report, Severity, Test, Topic};
+use crate::cluster::{Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic};
 use crate::decide::defects::{Defect, defects};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::slots::is_promotable;
@@ -46,6 +46,13 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             Code::Paused,
             "the cluster is paused, so there is no automatic failover",
         ));
+    }
+    if let (Pause::Ending { .. }, Some((primary, _))) = (state.pause, state.primacy.last()) {
+        let text = format!(
+            "there is no automatic failover until primary {primary} has confirmed the end of the pause. Hint: start its daemon; if its \
+             machine is lost, run `matriarch failover`"
+        );
+        found.push(Condition::new(Code::Paused, text));
     }
     // Distance is no fault. The measurements vary, and the lease follows the longest.
     let round_trip_ms = facts
@@ -92,7 +99,7 @@ pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Ou
         by_reason.entry(why).or_default().push(name.as_str());
     }
     // A single node promises no failover, and a pause has its own condition.
-    if state.members.len() > 1 && !state.pause.is_on() {
+    if state.members.len() > 1 && !state.pause.is_unbounded() {
         found.extend(by_reason.into_iter().map(|(why, names)| {
             Condition::new(
                 Code::NoFailureTolerance,

@@ -64,7 +64,6 @@ impl Workload {
         {
             for healed in faults.iter_mut() {
                 if healed.injected.since <= pause.end && pause.begin <= healed.over {
-                    healed.injected.overlaps_pause = true;
                     healed.injected.without_majority.clear();
                 }
             }
