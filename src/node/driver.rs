@@ -588,6 +588,13 @@ impl Driver {
                     let _ = results.blocking_send(Event::ConfigurationSaved);
                 });
             }
+            Action::MarkLineage(lineage) => {
+                self.workers.spawn_blocking(move || {
+                    if let Err(why) = ops.postgres.data().mark_lineage(lineage) {
+                        tracing::warn!("could not record the timeline in the data directory: {why}");
+                    }
+                });
+            }
             Action::CheckBinary => {
                 let config = self.parts.config.clone();
                 self.workers.spawn(async move {

@@ -26,7 +26,8 @@ pub(super) fn read(dir: &Path) -> LastSeen {
 pub(super) async fn write(dir: PathBuf, mut records: watch::Receiver<LastSeen>) {
     while records.changed().await.is_ok() {
         let (dir, record) = (dir.clone(), records.latest_and_update());
-        let written = tokio::task::spawn_blocking(move || write_durably(&dir, &dir.join(LastSeen::FILE), &record));
+        let written =
+            tokio::task::spawn_blocking(move || write_durably(&dir, &dir.join(LastSeen::FILE), &record));
         // The self-test of the Raft disk reports the cause.
         if let Ok(Err(why)) = written.await {
             tracing::debug!("could not write {}: {why}", LastSeen::FILE);

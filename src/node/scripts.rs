@@ -72,7 +72,10 @@ impl Scripts<'_> {
         };
         let (dsn, pgpass) = self.postgres.script_login().map_err(Failure::transient)?;
         // No standby exists yet.
-        let env = [("PGPASSFILE", pgpass), ("PGOPTIONS", "-c synchronous_commit=local".into())];
+        let env = [
+            ("PGPASSFILE", pgpass),
+            ("PGOPTIONS", "-c synchronous_commit=local".into()),
+        ];
         let result = self
             .postgres
             .run_command(line, &[dsn], &env, POST_BOOTSTRAP)

@@ -209,6 +209,7 @@ fn execute(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
         }
         Action::Arm(_)
         | Action::RecordSeen(_)
+        | Action::MarkLineage(_)
         | Action::Callback(..)
         | Action::Answer { .. }
         | Action::LogPortOwner

@@ -155,6 +155,7 @@ fn inspect(world: &mut World, n: usize) {
             timeline: pg.timeline(),
             state: String::new(),
             standby: false,
+            lineage: None,
             checkpoint: Lsn(0),
             redo: Lsn(0),
             segment: 1 << 24,

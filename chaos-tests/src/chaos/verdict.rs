@@ -169,14 +169,7 @@ pub fn check(
     without_majority(&acknowledged, faults, ttl_ms, &mut verdict);
     losses::check(history, final_state, mode, ttl_ms, &mut verdict);
     money(history, final_state, &mut verdict);
-    lists(
-        history,
-        final_state,
-        &acknowledged,
-        mode,
-        ttl_ms,
-        &mut verdict,
-    );
+    lists(history, final_state, &acknowledged, mode, ttl_ms, &mut verdict);
     verdict
 }
 
@@ -343,9 +336,7 @@ fn lists(
     let lease_ns = ttl_ms * 1_000_000 + SLACK_NS;
     let stale = |call: &Call| {
         let younger = firsts.range(call.timeline + 1..).map(|(_, end)| *end).min();
-        call.timeline != 0
-            && younger
-                .is_some_and(|end| call.end > end && call.begin < end + lease_ns)
+        call.timeline != 0 && younger.is_some_and(|end| call.end > end && call.begin < end + lease_ns)
     };
     let kept: Vec<&ListTxn> = history
         .lists

@@ -305,6 +305,17 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     );
     std::fs::write(&file, text).unwrap();
     let data = cluster.nodes[survivor].data_dir();
+    std::fs::write(
+        data.join("postgresql.auto.conf"),
+        "recovery_min_apply_delay = '1h'\n",
+    )
+    .unwrap();
+    let (done, printed) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(
+        !done && printed.contains("would delay the promotion"),
+        "{printed}"
+    );
+    std::fs::write(data.join("postgresql.auto.conf"), "").unwrap();
     std::fs::rename(&data, data.with_extension("unmounted")).unwrap();
     let (done, printed) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
     assert!(!done && printed.contains("is missing or empty"), "{printed}");
@@ -398,4 +409,59 @@ async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_d
         "the most advanced node is promoted"
     );
     clients.verify(&cluster).await.0.assert_nothing_lost();
+}
+
+/// Two standbys are promoted in turn at the same position, so their timelines have the same ID and the same history file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_promotes_a_standby_and_data_of_another_bootstrap_is_cloned() {
+    let mut cluster = TestCluster::start(3, Options::long_lease()).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let [first, second] = cluster.others(primary)[..] else {
+        unreachable!()
+    };
+    cluster
+        .sql("CREATE TABLE kept AS SELECT 'common' AS origin")
+        .await;
+    cluster.configure(primary, r#"{"pause": true}"#).await;
+    matriarch_chaos::plain::stop(&cluster.nodes[primary].data_dir());
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
+    for (survivor, rows) in [
+        (first, "SELECT 'abandoned'"),
+        (second, "SELECT 'new' FROM generate_series(1, 1000)"),
+    ] {
+        cluster.nodes[survivor].wipe_raft();
+        cluster.nodes[survivor].start();
+        let lost = cluster.others(survivor);
+        let [one, other] = [lost[0], lost[1]].map(|node| cluster.nodes[node].ip);
+        let command = format!("bootstrap --force --without {one} --without {other}");
+        let is_promoted = async || {
+            cluster.nodes[survivor].try_command(&command).await;
+            cluster.nodes[survivor].rest.is_primary().await
+        };
+        cluster
+            .assert_eventually("the promotion", STARTUP_S, is_promoted)
+            .await;
+        cluster.sql(&format!("INSERT INTO kept {rows}")).await;
+        let marker = cluster.nodes[survivor].data_dir().join("matriarch.json");
+        let is_marked = async || {
+            std::fs::read_to_string(&marker)
+                .unwrap()
+                .contains(r#""timeline":18"#)
+        };
+        cluster.until("the marker", RETURN_S, is_marked).await;
+        if survivor == first {
+            cluster.nodes[first].kill_all();
+        }
+    }
+    for node in [first, primary] {
+        cluster.nodes[node].wipe_raft();
+        cluster.nodes[node].start();
+        cluster.await_streaming(node, STARTUP_S).await;
+        let origins = "SELECT string_agg(DISTINCT origin, ' ' ORDER BY origin) FROM kept";
+        assert_eq!(
+            cluster.nodes[node].postgres.sql(origins).await.unwrap(),
+            "common new"
+        );
+    }
+    assert!(cluster.nodes[first].log().contains("is from another bootstrap"));
 }

@@ -254,7 +254,7 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_does_not_end_without_the_primary_and_stop_ends_what_its_daemon_has_left() {
     let options = Options {
-        sections: "proxy:\n  rw: {ip}:5000\n".to_owned(),
+        sections: "proxy:\n  listen: '{ip}'\n".to_owned(),
         ..Options::synchronous("quorum")
     };
     let mut cluster = TestCluster::start(3, options).await;
@@ -283,7 +283,9 @@ async fn a_pause_does_not_end_without_the_primary_and_stop_ends_what_its_daemon_
     cluster.assert_eventually("no process is left", 20, is_gone).await;
 
     let name = &cluster.nodes[to].name;
-    cluster.nodes[to].command(&format!("failover --candidate {name} --force")).await;
+    cluster.nodes[to]
+        .command(&format!("failover --candidate {name} --force"))
+        .await;
     clients.await_writes(&cluster).await;
     cluster.nodes[old].start();
     cluster.await_converged(RETURN_S).await;

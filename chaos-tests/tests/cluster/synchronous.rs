@@ -208,7 +208,10 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
     // A change that is reverted before the daemon returns.
     let logs: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
     cluster.nodes[old].kill_daemon();
-    for change in ["SET synchronous_standby_names = ''", "RESET synchronous_standby_names"] {
+    for change in [
+        "SET synchronous_standby_names = ''",
+        "RESET synchronous_standby_names",
+    ] {
         let server = &cluster.nodes[old].postgres;
         server.sql(&format!("ALTER SYSTEM {change}")).await.unwrap();
         server.sql("SELECT pg_reload_conf()").await.unwrap();
@@ -217,9 +220,12 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
     cluster.nodes[old].start();
     let counts_again = async || {
         let rest = &cluster.nodes[old].rest;
-        was_alone_and_proved_more(&cluster, &logs) && rest.explain("/sync/quorums/0/count").await.as_deref() == Some("1")
+        was_alone_and_proved_more(&cluster, &logs)
+            && rest.explain("/sync/quorums/0/count").await.as_deref() == Some("1")
     };
-    cluster.assert_eventually("the reload is noticed", RETURN_S, counts_again).await;
+    cluster
+        .assert_eventually("the reload is noticed", RETURN_S, counts_again)
+        .await;
     cluster.nodes[old].kill_all();
     clients.await_writes(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
@@ -351,13 +357,17 @@ async fn a_standby_is_not_promoted_before_its_checkpointer_knows_of_the_synchron
     frozen.iter().copied().for_each(processes::freeze);
     cluster.configure(old, r#"{"synchronous_mode": "quorum"}"#).await;
     await_names(&cluster, old, &names(&cluster, "quorum", &standbys)).await;
-    let is_settled = async || cluster.nodes[old].rest.explain("/sync/settled").await.as_deref() == Some("true");
+    let is_settled =
+        async || cluster.nodes[old].rest.explain("/sync/settled").await.as_deref() == Some("true");
     cluster.until("a settled quorum", RETURN_S, is_settled).await;
     cluster.nodes[old].kill_all();
     let has_logged = |text| standbys.iter().any(|i| cluster.nodes[*i].log().contains(text));
     let has_reacted = async || has_logged("writing a restartpoint") || has_logged("promoted self");
     cluster.until("the promotion", FAILOVER_S, has_reacted).await;
-    assert!(!has_logged("promoted self"), "its commits would wait for no standby");
+    assert!(
+        !has_logged("promoted self"),
+        "its commits would wait for no standby"
+    );
     frozen.into_iter().for_each(processes::thaw);
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
 }

@@ -178,11 +178,17 @@ async fn an_old_data_directory_does_not_vouch_for_the_commits_that_it_has_lost()
     let (mut cluster, _) = filled(options).await;
     for (is_primary_restored, expected) in [(false, "2000"), (true, "3000")] {
         let primary = cluster.await_converged(RETURN_S).await;
-        let [ahead, behind] = cluster.others(primary)[..] else { unreachable!() };
+        let [ahead, behind] = cluster.others(primary)[..] else {
+            unreachable!()
+        };
         let counted = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
         let both_count = async || sql(&cluster, primary, counted).await == "2";
         cluster.until("both standbys count", RETURN_S, both_count).await;
-        let [restored, intact] = if is_primary_restored { [primary, ahead] } else { [ahead, primary] };
+        let [restored, intact] = if is_primary_restored {
+            [primary, ahead]
+        } else {
+            [ahead, primary]
+        };
         let old = cluster.dir().join("snapshot");
         cluster.nodes[behind].kill_all();
         snapshot(&cluster.nodes[restored], &old);
@@ -190,7 +196,8 @@ async fn an_old_data_directory_does_not_vouch_for_the_commits_that_it_has_lost()
         let end = sql(&cluster, primary, "SELECT pg_current_wal_flush_lsn() - '0/0'").await;
         let file = cluster.nodes[restored].dir.join("raft/last-seen.json");
         let is_recorded = async || {
-            let record: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).unwrap_or_default();
+            let record: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(&file).unwrap_or_default()).unwrap_or_default();
             record["flushed"]["lsn"].as_u64() >= end.parse().ok()
         };
         cluster.holds_within(10, is_recorded).await;
@@ -203,8 +210,16 @@ async fn an_old_data_directory_does_not_vouch_for_the_commits_that_it_has_lost()
             cluster.nodes[node].start();
         }
         let is_blocked = async || {
-            let explained = cluster.nodes[behind].rest.get("/explain").await.unwrap_or_default().1;
-            cluster.nodes[restored].log_since(mark).contains("it has lost WAL") && explained.contains("failover is blocked")
+            let explained = cluster.nodes[behind]
+                .rest
+                .get("/explain")
+                .await
+                .unwrap_or_default()
+                .1;
+            cluster.nodes[restored]
+                .log_since(mark)
+                .contains("it has lost WAL")
+                && explained.contains("failover is blocked")
         };
         let is_decided = async || is_blocked().await || cluster.primary().await.is_some();
         cluster.until("a decision", RETURN_S, is_decided).await;

@@ -88,9 +88,11 @@ async fn await_end(cluster: &mut Cluster) -> Option<String> {
             return None;
         }
         let why = match reply.and_then(|reply| serde_json::from_str::<Health>(&reply.text).ok()) {
-            Some(health) if health.is_current => {
-                health.conditions.into_iter().find(|it| it.code == Code::Paused)?.to_string()
-            }
+            Some(health) if health.is_current => health
+                .conditions
+                .into_iter()
+                .find(|it| it.code == Code::Paused)?
+                .to_string(),
             _ => "could not determine whether the pause has ended. Hint: run `matriarch status`".to_owned(),
         };
         if clock::now() >= deadline {

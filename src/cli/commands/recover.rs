@@ -13,10 +13,10 @@ use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::survivor::SurvivorData;
 use matriarch_core::cluster::{MemberName, Pause, Settings, State};
-use matriarch_core::config::{self, Config};
+use matriarch_core::config::{self, Config, Effective};
 use matriarch_core::decide::lease;
 use matriarch_core::node::LastSeen;
-use matriarch_postgres::{DataDir, PostgresError};
+use matriarch_postgres::{DataDir, Postgres, PostgresError};
 use matriarch_raft::{Recovered, StartError};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -121,7 +121,8 @@ impl Recover {
         std::thread::sleep(Duration::from_millis(wait));
         // The survivor continues with the WAL that it has.
         let seen = config.raft.data_dir.join(LastSeen::FILE);
-        matriarch_base::durable::remove(&seen).map_err(|why| refused!("could not remove {}: {why}", seen.display()))?;
+        matriarch_base::durable::remove(&seen)
+            .map_err(|why| refused!("could not remove {}: {why}", seen.display()))?;
         Ok(envelope::seal(Kind::State, &next))
     }
 }
@@ -132,27 +133,39 @@ async fn read_data(config: &Config, settings: &Settings) -> Result<SurvivorData,
     };
     let postgres = PostgresOps::check(config, section)?;
     let effective = config::effective(section, &config.scope, settings, postgres.version().major);
-    let delay = [&effective.recovery, &effective.parameters]
-        .into_iter()
-        .find_map(|values| values.get("recovery_min_apply_delay"));
-    if delay.is_some_and(|delay| config::seconds(delay) != Some(0)) {
-        return Ok(SurvivorData::Delayed);
-    }
     let wal = postgres.wal();
     Ok(match postgres.data().inspect()? {
         DataDir::Absent | DataDir::Empty => {
             SurvivorData::Unusable(format!("{} is missing or empty", section.data_dir.display()))
         }
         DataDir::Incomplete(why) | DataDir::NotOurs(why) => SurvivorData::Unusable(why),
+        DataDir::Present(_) if is_delayed(&postgres, &effective)? => SurvivorData::Delayed,
         DataDir::Present(control) => match wal.end(None).await? {
             None => SurvivorData::Unusable("its WAL has no valid record".to_owned()),
             Some(end) => SurvivorData::Present {
                 system_id: control.system_id,
                 timeline: end.timeline,
                 fork: wal.fork_of(end.timeline),
+                archived: postgres
+                    .highest_archived_timeline(&effective, end.timeline)
+                    .await?,
             },
         },
     })
+}
+
+/// Whether the next start would delay replay: by `ALTER SYSTEM`, else by the configuration, else by PostgreSQL's own files.
+fn is_delayed(postgres: &Postgres, effective: &Effective) -> Result<bool, PostgresError> {
+    const NAME: &str = "recovery_min_apply_delay";
+    let altered = postgres.conf().altered();
+    let given = [&altered, &effective.recovery, &effective.parameters]
+        .into_iter()
+        .find_map(|values| values.get(NAME));
+    let delay = match given {
+        Some(delay) => Some(delay.clone()),
+        None => postgres.conf().value(NAME)?,
+    };
+    Ok(delay.is_some_and(|delay| config::seconds(&delay) != Some(0)))
 }
 
 /// What the operator must make sure of, and what is lost.

@@ -90,7 +90,9 @@ async fn stop_proxy(stream: UnixStream) -> Result<(), CliError> {
     };
     match timeout(HELPER_TIMEOUT, exited).await {
         Ok(Ok(())) => Ok(()),
-        _ => Err(refused!("the proxy did not stop. Hint: kill the process matriarch-proxy")),
+        _ => Err(refused!(
+            "the proxy did not stop. Hint: kill the process matriarch-proxy"
+        )),
     }
 }
 
@@ -117,17 +119,26 @@ async fn stop_postgres(config: &Config, console: &mut Console<'_>) -> Result<(),
             console.say("Stopping PostgreSQL.")?;
             guard.signal(Signal::SIGINT).await.map_err(|why| failed(&why))?;
             let gone = state.when(|state| state.postmaster.is_none() && state.clean);
-            let _ = timeout(SHUTDOWN_TIMEOUT, gone).await.map_err(|_| failed(&"it is still shutting down"))?;
+            let _ = timeout(SHUTDOWN_TIMEOUT, gone)
+                .await
+                .map_err(|_| failed(&"it is still shutting down"))?;
         }
         if state.latest().clean {
             guard.disarm();
             let _ = timeout(HELPER_TIMEOUT, state.when(|state| state.armed.is_none())).await;
-            guard.quit().await.map_err(|why| refused!("could not stop the guard: {why}"))?;
+            guard
+                .quit()
+                .await
+                .map_err(|why| refused!("could not stop the guard: {why}"))?;
         }
     }
     // SIGCONT only counts the processes.
     let is_created = section.data_dir.try_exists().map_err(|why| failed(&why))?;
-    if is_created && matriarch_guard::signal_all(section.data_dir.clone(), Signal::SIGCONT).map_err(|why| failed(&why))? > 0 {
+    if is_created
+        && matriarch_guard::signal_all(section.data_dir.clone(), Signal::SIGCONT)
+            .map_err(|why| failed(&why))?
+            > 0
+    {
         return Err(failed(&"it was not started by Matriarch"));
     }
     console.say("PostgreSQL and the guard are not running.")

@@ -41,3 +41,12 @@ pub struct Event {
     /// Wall-clock time, milliseconds since 1970.
     pub at_ms: u64,
 }
+
+/// A timeline, and what distinguishes it from others with the same ID. The data directory records the last one that it has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// Derived from the entry of the Raft log that began it.
+    pub id: u64,
+}

@@ -332,6 +332,9 @@ pub struct BootstrapOffer {
     pub end: Option<WalEnd>,
     /// The data is a standby's, so its primary must be present first.
     pub standby: bool,
+    /// It can promote such data instead, if an operator gives up the primary.
+    #[serde(default)]
+    pub can_promote: bool,
 }
 
 /// A node's report on itself.

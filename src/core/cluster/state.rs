@@ -1,7 +1,7 @@
 //! The replicated state: decisions only; no clock reading, no observation, nothing that can be derived.
 
 use super::backup::BackupRecord;
-use super::history::{Event, Promotion};
+use super::history::{Event, Lineage, Promotion};
 use super::ids::{Epoch, MemberName, Revision};
 use super::member::Member;
 use super::pause::Pause;
@@ -167,6 +167,14 @@ impl State {
     /// The cluster's current timeline: the last one that a primary is known to have reached.
     pub fn timeline(&self) -> Option<Timeline> {
         self.timelines.last().map(|p| p.timeline).or(self.first)
+    }
+
+    /// Tells a timeline of this history from one with the same ID that another bootstrap or recovery of this cluster has begun.
+    pub fn lineage(&self, timeline: Timeline) -> Option<Lineage> {
+        let promotion = self.timelines.iter().find(|it| it.timeline == timeline);
+        let first = (self.first == Some(timeline)).then_some(self.handover.id.0.into());
+        let id = promotion.map(|it| it.at_ms.wrapping_add(it.epoch.0)).or(first)?;
+        Some(Lineage { timeline, id })
     }
 
     /// The history entry for the unconfirmed promotion, if `fork` begins the timeline that was reserved for it and is not

@@ -13,8 +13,8 @@ use super::{Refusal, RestorePhase, refusal};
 
 /// Name of the rule in the history.
 const RULE: &str = "recovered";
-/// Timeline IDs that a recovery skips, because the other members may have used them without the survivor's knowledge. Each member
-/// skips a different multiple, in case another survivor was recovered first.
+/// Timeline IDs that a recovery skips, because the other members may have used them without archiving them yet. Each member skips a
+/// different multiple, in case another survivor was recovered first. The members' data does not depend on this: see [`State::lineage`].
 const SKIPPED_TIMELINES: u32 = 10;
 
 /// What the survivor's data directory holds.
@@ -34,6 +34,8 @@ pub enum SurvivorData {
         timeline: Timeline,
         /// Where that timeline began, from its history file.
         fork: Option<Fork>,
+        /// The highest timeline in the WAL archive.
+        archived: Timeline,
     },
 }
 
@@ -193,6 +195,9 @@ impl State {
         next.lossless_since = None;
         next.wal_checks.remove(me);
         next.pause = Pause::Off;
+        if let SurvivorData::Present { archived, .. } = data {
+            next.reserved = next.reserved.max(*archived);
+        }
         if self.system_id.is_some() && !self.primacy.is_standby() {
             let skipped = self.members.range(..=me).map(|_| SKIPPED_TIMELINES).sum();
             next.reserved = Timeline(next.reserved.0.saturating_add(skipped));
@@ -258,6 +263,7 @@ mod tests {
             system_id: 1,
             timeline,
             fork,
+            archived: timeline,
         }
     }
 
@@ -274,9 +280,16 @@ mod tests {
         upgraded.system_id = Some(2);
         upgraded.superseded = [1].into();
         let missing = SurvivorData::Unusable("it is empty".to_owned());
+        let overtaken = SurvivorData::Present {
+            system_id: 1,
+            timeline: Timeline(1),
+            fork: None,
+            archived: Timeline(40),
+        };
         for (state, me, data, expected) in [
             (&healthy, "a", on(1, 0), "1 to 12"),
             (&healthy, "b", on(1, 0), "1 to 22"),
+            (&healthy, "b", overtaken, "1 to 61"),
             (&elected, "b", on(1, 0), "1 to 43"),
             (&elected, "c", on(22, 100), "22 to 53"),
             (&confirmed, "c", on(22, 100), "22 to 74"),

@@ -18,6 +18,9 @@ use std::cmp::Reverse;
 /// How long to wait for the other members before the missing ones are reported or anything is decided.
 const ALL_PRESENT_MS: u64 = 3_000;
 
+const IF_LOST: &str =
+    "if its data is lost, keep its daemon stopped and run `matriarch bootstrap --without NODE`";
+
 /// A member's data, and whether a primary serves it.
 struct Candidate<'a> {
     name: &'a MemberName,
@@ -37,11 +40,6 @@ impl Candidate<'_> {
             addr: addr.unwrap_or_default(),
         };
         missing.matches_name(given)
-    }
-
-    /// The data directory was last a primary's.
-    fn is_primary(&self) -> bool {
-        self.offer.existing.is_some() && !self.offer.standby
     }
 }
 
@@ -131,26 +129,28 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     if let Some(verdict) = unread(view) {
         return Some(verdict);
     }
+    // An operator who gives up a member accepts that it may have been the primary.
+    let may_lead = |one: &Candidate<'_>| !one.offer.standby || one.offer.can_promote && !without.is_empty();
     if let Some(standby) = candidates.iter().find(|one| one.offer.existing.is_some())
-        && !candidates.iter().any(Candidate::is_primary)
+        && !candidates
+            .iter()
+            .any(|one| one.offer.existing.is_some() && may_lead(one))
     {
         return wait(format!(
-            "{} holds a standby's data. Hint: start the node of its primary first, or promote it manually before it joins",
+            "{} holds a standby's data. Hint: start the node of its primary; {IF_LOST}",
             standby.name
         ));
     }
-    let chosen = candidates
-        .iter()
-        .filter(|one| !one.offer.standby)
-        .min_by_key(|one| {
-            let offer = one.offer;
-            (
-                offer.existing.is_none(),
-                !offer.restores,
-                Reverse(offer.end),
-                one.name,
-            )
-        });
+    let chosen = candidates.iter().filter(|one| may_lead(one)).min_by_key(|one| {
+        let offer = one.offer;
+        (
+            offer.existing.is_none(),
+            !offer.restores,
+            Reverse(offer.end),
+            offer.standby,
+            one.name,
+        )
+    });
     match chosen {
         Some(chosen) => propose_bootstrap(view, &candidates, chosen),
         None => wait("no member can create the database cluster yet"),
@@ -213,12 +213,14 @@ fn propose_bootstrap(
         .find(|one| place(one.offer.end) > place(offer.end));
     if let Some(ahead) = ahead {
         return wait(format!(
-            "{} holds newer data than the former primary {name}. Hint: promote it manually, or move away the data directory \
-             that is not wanted",
+            "{} holds newer data than the former primary {name}. Hint: start the node of the last primary; {IF_LOST}",
             ahead.name
         ));
     }
     let reason = match offer.existing {
+        Some(id) if offer.standby => {
+            format!("promoting {name}, the most advanced standby of database cluster {id}")
+        }
         Some(id) => format!("adopting database cluster {id} from {name}"),
         None if offer.restores => format!("{name} restores the database cluster from a backup"),
         None => format!("{name} creates the database cluster"),

@@ -137,7 +137,11 @@ fn may_begin(view: &View<'_>) -> bool {
         return false;
     };
     // Nothing would stop a primary without a deadline from serving reads and keeping the virtual IP, so only an operator replaces it.
-    let is_requested = view.state.switchover.as_ref().is_some_and(|it| it.under_way.is_some());
+    let is_requested = view
+        .state
+        .switchover
+        .as_ref()
+        .is_some_and(|it| it.under_way.is_some());
     if view.state.pause.is_unbounded() && view.ended().is_none() && !is_requested {
         return false;
     }

@@ -419,9 +419,9 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
     propose(act, with_losses(view, &candidate.name, reason))
 }
 
-/// Timelines that a standby cluster leaves out at its promotion: the other cluster may have begun some that never arrived here, and
-/// the same number must not stand for two different timelines.
-pub(crate) const FOREIGN_TIMELINES: u32 = 16;
+/// Timelines that are left out when the data comes from a standby cluster, a backup or a standby whose primary is lost: the origin may have
+/// begun some that never arrived here, and a WAL archive cannot hold two timelines with the same ID.
+pub const FOREIGN_TIMELINES: u32 = 16;
 
 /// The next timeline that was never reserved, nor found in the WAL archive.
 pub(crate) fn next_timeline(view: &View<'_>) -> Timeline {

@@ -124,6 +124,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         "addr" => value.clone_into(&mut report.info.raft_addr),
         "offer" => {
             report.offer = Some(BootstrapOffer {
+                can_promote: true,
                 config: format!("{{\"by\":\"{}\"}}", report.info.name),
                 ttl_ms: 2_000,
                 existing: (!value.is_empty() && value != "backup")

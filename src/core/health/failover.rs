@@ -1,7 +1,9 @@
 //! Which further failure would the cluster survive?
 
 use super::{Evidence, list, measurements, running};
-use crate::cluster::{Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic};
+use crate::cluster::{
+    Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic,
+};
 use crate::decide::defects::{Defect, defects};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::slots::is_promotable;

@@ -92,6 +92,8 @@ pub enum Action {
     CheckReachability(Primary),
     /// Save the dynamic configuration beside the data, and the settings with which the server runs.
     SaveConfiguration(String),
+    /// Record in the data directory that it has reached this timeline.
+    MarkLineage(cluster::Lineage),
     /// Log which program uses PostgreSQL's port, if one does.
     LogPortOwner,
     /// Stop PostgreSQL without its guard, which hangs.

@@ -1,6 +1,6 @@
 //! The state of the data directory, and the handling of data that an interrupted operation has left.
 
-use crate::cluster::{Epoch, Fork, Lsn, Moment, Timeline, WalEnd};
+use crate::cluster::{Epoch, Fork, Lineage, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::node::ledger::{DataOperation, LedgerRecord};
 use crate::postgres::DataDir;
@@ -18,6 +18,8 @@ pub(super) struct DataCopy {
     pub(super) catches_up_in: Option<Epoch>,
     /// Whether it was rewound after a restore, and has not streamed since. It begins with WAL that only the archive has.
     pub(super) is_rewound_after_restore: bool,
+    /// Whether it was offered for the bootstrap, which has then compared it with the data that was chosen.
+    pub(super) was_offered: bool,
     /// How often a standby was started on it.
     pub(super) starts: u32,
 }
@@ -64,6 +66,8 @@ pub(super) struct DataDirStatus {
     pub(super) redo: Option<Lsn>,
     /// Whether it was a standby when it last ran, or will be one at its next start.
     pub(super) standby: bool,
+    /// The timeline that its marker names.
+    pub(super) lineage: Option<Lineage>,
     /// Dynamic configuration for a cluster that is bootstrapped from this existing data.
     pub(super) founding: Option<String>,
     /// What the directory holds that does not belong to this node and must not be touched.
@@ -97,6 +101,7 @@ impl DataDirStatus {
                 self.timeline = Some(control.timeline);
                 self.redo = Some(control.redo);
                 self.standby = control.standby;
+                self.lineage = control.lineage;
                 match unfinished {
                     Some(why) => Data::Broken(why.to_owned()),
                     None => Data::Present {

@@ -82,12 +82,18 @@ impl Core {
                 (seen.incarnation, seen.system_id) = subject;
             }
             let lsn = probe.location.or(probe.received.max(probe.replayed));
-            let flushed = probe.timeline.zip(lsn).map(|(timeline, lsn)| WalEnd { timeline, lsn });
+            let flushed = probe
+                .timeline
+                .zip(lsn)
+                .map(|(timeline, lsn)| WalEnd { timeline, lsn });
             if flushed > seen.flushed && probe.in_force.fsync {
                 seen.flushed = flushed;
                 seen.was_primary = !probe.in_recovery;
             }
-            let is_known = seen.verified.as_ref().is_some_and(|(started, _)| *started == probe.start_time);
+            let is_known = seen
+                .verified
+                .as_ref()
+                .is_some_and(|(started, _)| *started == probe.start_time);
             if is_verified && (!is_known || seen.predates_reload(probe)) {
                 seen.verified = Some((probe.start_time.clone(), probe.loaded_us));
             }

@@ -508,6 +508,7 @@ impl Core {
             }
         }
         self.watch_restore(observed);
+        self.check_lineage(observed);
         if let Some(primary) = self.primary.update(observed) {
             self.actions.push(Action::CheckReachability(primary));
         }
@@ -530,6 +531,7 @@ impl Core {
         let reached = state.timeline();
         if state.is_confirmed() && (followed || led) && reached.is_some() {
             self.record(|ledger| ledger.reached = reached);
+            self.mark_lineage(observed);
         }
         self.note_end(observed);
         self.watch_wal(observed);
@@ -625,6 +627,7 @@ impl Core {
             self.server.ending = PostmasterEnd::now(&self.operations);
         }
         let report = self.report(observed);
+        self.copy.was_offered |= report.offer.is_some();
         let answers = |at: &mut Moment| observed.probed.at >= *at || observed.guard.postmaster.is_none();
         let awaited = self.published.requested_at.take_if(answers).is_some();
         let urgent = awaited || self.published.report.differs(&report);

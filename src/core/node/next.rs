@@ -318,6 +318,7 @@ impl Core {
                 incomplete: self.slots.incomplete(observed),
                 is_armed: self.postmaster.is_armed,
             },
+            (Origin::Bootstrap, true, _) => Operation::Stop(Stop::Standby { why: None }),
             (Origin::Bootstrap, false, _) if self.runs_adopted(observed) => {
                 Operation::Adopt { epoch, wanted }
             }
@@ -327,6 +328,11 @@ impl Core {
                 wanted,
                 create: !matches!(self.data.data, Data::Present { .. }),
                 others: observed.newest_timeline(),
+                promotes_from: self
+                    .data
+                    .system_id()
+                    .and(own_timeline)
+                    .filter(|_| self.adopts_standby(observed)),
             },
             (Origin::Restart, false, _) => Operation::Restart {
                 epoch,
@@ -434,7 +440,11 @@ impl Core {
                 self.role.epoch().is_some()
                     || self.operations.stops()
                     || observed.guard.postmaster != Some(*postmaster)
-                    || self.replication.configured.as_ref().is_some_and(DesiredConfig::is_nameless)
+                    || self
+                        .replication
+                        .configured
+                        .as_ref()
+                        .is_some_and(DesiredConfig::is_nameless)
             }
             _ => false,
         }
@@ -577,7 +587,11 @@ impl Core {
         let probe = self.read_back.probe(observed)?;
         let is_due = !self.postmaster.is_armed
             && !probe.in_force.names.is_empty()
-            && self.replication.configured.as_ref().is_some_and(|it| !it.is_nameless())
+            && self
+                .replication
+                .configured
+                .as_ref()
+                .is_some_and(|it| !it.is_nameless())
             && self.operations.proof.is_none()
             && self.retries.may(Kind::Restartpoint, observed.now);
         is_due.then_some(Operation::ArmStandby(observed.guard.postmaster?))

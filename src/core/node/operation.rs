@@ -189,6 +189,8 @@ pub enum Operation {
         create: bool,
         /// The newest timeline of any other member's data: a restored backup must come to a later one.
         others: Option<Timeline>,
+        /// If the data is a standby's: the timeline on which its WAL ends.
+        promotes_from: Option<Timeline>,
     },
     /// Make an adopted primary the first primary of this cluster.
     Adopt {

@@ -3,7 +3,7 @@
 use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::stall::{DOUBT_MS, Stall};
-use crate::cluster::{Epoch, Promotion, Timeline, WalEnd};
+use crate::cluster::{Epoch, Lineage, Promotion, Timeline, WalEnd};
 use crate::decide::duty::Data;
 
 /// The postmaster that runs, or ran last. It is replaced as a whole when another one is seen.
@@ -18,6 +18,8 @@ pub(super) struct Postmaster {
     pub(super) needs_archive_in: Option<Epoch>,
     /// Whether its checkpointer is known to have read a nonempty `synchronous_standby_names`. Commits wait for no standby before that.
     pub(super) is_armed: bool,
+    /// The timeline last recorded in its data directory.
+    pub(super) marked: Option<Lineage>,
     /// The dynamic configuration last saved beside its data.
     pub(super) saved_config: Option<String>,
 }

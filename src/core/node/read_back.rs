@@ -101,7 +101,9 @@ impl ReadBack {
     pub(super) fn alone(&self) -> Option<String> {
         self.alone.as_ref().map(|why| match why {
             UnreplicatedCause::Names(names) => format!("synchronous_standby_names was changed to '{names}'"),
-            UnreplicatedCause::Reload => "the configuration was reloaded while the daemon was down".to_owned(),
+            UnreplicatedCause::Reload => {
+                "the configuration was reloaded while the daemon was down".to_owned()
+            }
             UnreplicatedCause::Commits(value) => format!("synchronous_commit was changed to {value}"),
             UnreplicatedCause::Impostor(name) => format!("another server streams under the name of {name}"),
         })
@@ -132,7 +134,9 @@ impl ReadBack {
         let is_settled = is_recorded(observed)
             && matches!(
                 self.alone,
-                Some(UnreplicatedCause::Names(_) | UnreplicatedCause::Reload | UnreplicatedCause::Impostor(_))
+                Some(
+                    UnreplicatedCause::Names(_) | UnreplicatedCause::Reload | UnreplicatedCause::Impostor(_)
+                )
             );
         if !observed.was_primary() || !sync.is_on() {
             self.impostors = Impostors::default();
@@ -193,7 +197,12 @@ impl ReadBack {
         found
     }
 
-    fn find_unreplicated_commits(&mut self, observed: &Observation, found: &InForce, was_reloaded: bool) -> Option<Finding> {
+    fn find_unreplicated_commits(
+        &mut self,
+        observed: &Observation,
+        found: &InForce,
+        was_reloaded: bool,
+    ) -> Option<Finding> {
         let recorded = is_recorded(observed);
         let why = if !recorded && !sync::is_agreed(&found.names, &observed.state.sync, &observed.config.name)
         {

@@ -302,6 +302,7 @@ impl Core {
             restores,
             end,
             standby: existing.is_some() && self.adopts_standby(observed),
+            can_promote: config.tags.allow_promotion(),
         })
     }
 
@@ -317,8 +318,8 @@ impl Core {
         live.or(self.data.end)
     }
 
-    /// Whether the adopted data is a standby's; such data cannot bootstrap a cluster.
-    fn adopts_standby(&self, observed: &Observation) -> bool {
+    /// Whether the adopted data is a standby's.
+    pub(super) fn adopts_standby(&self, observed: &Observation) -> bool {
         match self.process(observed) {
             Process::Up(Some(role)) => role != Role::Primary,
             _ => self.data.standby,

@@ -173,7 +173,10 @@ impl Fixture {
                         events.extend(result.map(|result| Event::Checked(check.clone(), result)));
                     }
                     Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
-                    Action::Publish { .. } | Action::RecordSeen(_) | Action::Abort(Slot::Auxiliary) => {}
+                    Action::Publish { .. }
+                    | Action::RecordSeen(_)
+                    | Action::MarkLineage(_)
+                    | Action::Abort(Slot::Auxiliary) => {}
                     Action::Begin(Operation::Target(work)) if work.duty == TargetDuty::Inspect => {
                         events.extend(self.inspect_target())
                     }
@@ -526,6 +529,7 @@ fn found(words: &[(String, String)]) -> DataDir {
             timeline: Timeline(1),
             state: String::new(),
             standby: false,
+            lineage: None,
             checkpoint: Lsn(0),
             redo: Lsn(0x28),
             segment: 0,
@@ -565,7 +569,11 @@ fn described(operation: &Operation) -> String {
         } => format!(
             "promote in epoch {epoch}, timeline {from} to {to}{}{}",
             configured(wanted),
-            if *is_armed || wanted.is_nameless() { "" } else { ", after a restartpoint" }
+            if *is_armed || wanted.is_nameless() {
+                ""
+            } else {
+                ", after a restartpoint"
+            }
         ),
         Operation::Restart { epoch, wanted, .. } => {
             format!("restart in epoch {epoch}{}", configured(wanted))

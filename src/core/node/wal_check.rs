@@ -2,6 +2,7 @@
 //! its copy, and notices a standby that cannot replay the primary's WAL.
 
 use super::Core;
+use super::action::Action;
 use super::observation::Observation;
 use super::operation::{Kind, Operation, Stop};
 use super::stall::STUCK_MS;
@@ -99,6 +100,38 @@ impl Core {
             && !state.primacy.is_standby()
         {
             self.record(|ledger| ledger.used = ledger.used.max(epoch));
+        }
+    }
+
+    /// Gives up data that this node has found on a timeline of another bootstrap or recovery. If the cluster's history has a timeline of the
+    /// same ID, neither the history files nor pg_rewind may show a difference.
+    pub(super) fn check_lineage(&mut self, observed: &Observation) {
+        let state = &observed.state;
+        let is_unverified = self.ledger.found_data && self.ledger.reached.is_none() && !self.copy.was_offered;
+        let is_comparable =
+            self.caught_up && self.data.system_id() == state.system_id && !observed.was_primary();
+        if let Some(own) = self.data.lineage
+            && state.lineage(own.timeline).is_some_and(|agreed| agreed != own)
+            && is_unverified
+            && is_comparable
+            && self.wal_status(observed).is_none()
+        {
+            self.data.data = Data::Broken(format!(
+                "its timeline {} is from another bootstrap or recovery of this cluster",
+                own.timeline
+            ));
+        }
+    }
+
+    /// Has the data directory record the agreed timeline, which it has reached. Clients that wait for a promotion go first.
+    pub(super) fn mark_lineage(&mut self, observed: &Observation) {
+        let state = &observed.state;
+        if let Some(lineage) = state.timeline().and_then(|timeline| state.lineage(timeline))
+            && self.operations.is_idle()
+            && !self.primary.is_awaited(observed.now)
+            && self.postmaster.marked.replace(lineage) != Some(lineage)
+        {
+            self.actions.push(Action::MarkLineage(lineage));
         }
     }
 

@@ -1,6 +1,6 @@
 //! A data directory and its WAL.
 
-use crate::cluster::{Fork, Lsn, Timeline, WalEnd, WalFile};
+use crate::cluster::{Fork, Lineage, Lsn, Timeline, WalEnd, WalFile};
 use std::collections::BTreeMap;
 
 /// The state of the data directory.
@@ -32,6 +32,8 @@ pub struct Control {
     /// The data is a standby's: it last ran as one, or a signal file makes its next start one. The signal file that Matriarch
     /// keeps beside a primary's data does not count.
     pub standby: bool,
+    /// What the marker in the data directory records; `None` for data of version 0.9.0.
+    pub lineage: Option<Lineage>,
     /// The location of the latest checkpoint record.
     pub checkpoint: Lsn,
     /// The redo location of that checkpoint.

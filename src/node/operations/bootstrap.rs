@@ -9,18 +9,19 @@ use super::{Successors, blocking, in_epoch};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{Epoch, Failure, Timeline, transient};
 use matriarch_core::config::Restore;
+use matriarch_core::decide::rules::FOREIGN_TIMELINES;
 use matriarch_core::node::{DesiredConfig, OperationResult};
 use matriarch_postgres::recovery_parameters;
 use tokio::sync::watch;
 
-/// Creates the database cluster (or uses the existing one), its roles and its first configuration. `others`: the newest timeline
-/// of any other member's data.
+/// Creates the database cluster (or uses the existing one), its roles and its first configuration. `promotes_from`: the timeline of
+/// a standby's data; `others`: the newest timeline of any other member's data.
 pub(super) async fn bootstrap(
     ops: PostgresOps,
     wanted: DesiredConfig,
     epoch: Epoch,
     create: bool,
-    others: Option<Timeline>,
+    (promotes_from, others): (Option<Timeline>, Option<Timeline>),
     successors: Successors,
     progress: watch::Sender<Option<String>>,
 ) -> OperationResult {
@@ -50,6 +51,9 @@ pub(super) async fn bootstrap(
             ops.initdb().await?;
             ops.configure_first(&wanted).await?;
         } else {
+            if let Some(own) = promotes_from {
+                Box::pin(promote(&ops, &wanted, own, others, progress)).await?;
+            }
             ops.configure(&wanted).await?;
         }
         let deadline = StartDeadline::new(ops.effective(settings).pg_ctl_timeout_s, move || {
@@ -84,6 +88,32 @@ async fn restore(
         .await?;
     let recovered = ops.postgres.recover(progress).await;
     recovered.map_err(|why| failed(&why))
+}
+
+/// Ends the recovery of a standby's data with the WAL that it has, on a timeline that the lost primary is not known to have used.
+async fn promote(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    own: Timeline,
+    others: Option<Timeline>,
+    progress: watch::Sender<Option<String>>,
+) -> Result<(), Failure> {
+    let effective = ops.effective(&wanted.settings);
+    let archived = ops.postgres.highest_archived_timeline(&effective, own).await?;
+    let target = Timeline(
+        archived
+            .max(others.unwrap_or(own))
+            .0
+            .saturating_add(FOREIGN_TIMELINES + 1),
+    );
+    tracing::info!("promoting the data of a standby from timeline {own} to timeline {target}");
+    let parameters = [("recovery_target_timeline".to_owned(), own.to_string())];
+    ops.configure_recovery(wanted, Some(recovery_parameters(parameters.into())))
+        .await?;
+    ops.remove_incomplete_segments().await?;
+    ops.postgres.wal().reserve_timelines(own, target)?;
+    ops.postgres.recover(progress).await?;
+    check_timeline(ops, others).await
 }
 
 /// Checks that no other member's data can be taken for a standby's of what was restored.

@@ -116,7 +116,19 @@ async fn perform(
             wanted,
             create,
             others,
-        } => bootstrap::bootstrap(ops, wanted, epoch, create, others, successors, progress).await,
+            promotes_from,
+        } => {
+            bootstrap::bootstrap(
+                ops,
+                wanted,
+                epoch,
+                create,
+                (promotes_from, others),
+                successors,
+                progress,
+            )
+            .await
+        }
         Operation::Clear => {
             to_result(blocking(move || ops.postgres.old_data().remove_own_failed_bootstrap()).await)
         }

@@ -59,7 +59,9 @@ pub(super) async fn promote(
             configure().await?;
         }
         if !wanted.is_nameless() && (!is_armed || probe.in_force.names.is_empty()) {
-            tracing::info!("writing a restartpoint, so that commits wait for the synchronous standbys from the start");
+            tracing::info!(
+                "writing a restartpoint, so that commits wait for the synchronous standbys from the start"
+            );
             ops.session.arm().await?;
         }
         let (received, is_replayed) = verify_wal(&ops, probe, min_lsn.unwrap_or_default())

@@ -13,9 +13,6 @@ use matriarch_core::procedure::backup::catalog::Catalog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The numbers that a cluster leaves out when it is created from a repository. The original cluster may have begun timelines that it
-/// has not archived, or may still be running.
-const SKIPPED_TIMELINES: u32 = 16;
 /// The files of a running server that a backup has only in an old state, or not at all: its configuration and its timeline history.
 /// It uses only the functions that the rewind role may call.
 const CURRENT_FILES: &str = "SELECT path, pg_catalog.pg_read_binary_file(path) FROM (SELECT pg_catalog.pg_ls_dir('.', true, false) \
@@ -271,7 +268,11 @@ impl Repository {
             postgres: self.postgres.clone(),
             recovery: self.recovery(&located, catalog.timeline, None),
             source: catalog.timeline,
-            reserved: Timeline(highest.0.saturating_add(SKIPPED_TIMELINES + 1)),
+            reserved: Timeline(
+                highest
+                    .0
+                    .saturating_add(matriarch_core::decide::rules::FOREIGN_TIMELINES + 1),
+            ),
             required: (
                 if *target == RecoveryTarget::Latest {
                     catalog.end()

@@ -5,6 +5,7 @@ use crate::datadir::control;
 use crate::files::Owner;
 use crate::server::lock_files;
 use crate::{Control, DataDir, Postgres, PostgresError, binaries, files};
+use matriarch_core::cluster::Lineage;
 use matriarch_core::config::KEPT_BY_PATRONI;
 use std::path::{Path, PathBuf};
 
@@ -80,6 +81,7 @@ impl PgData {
         // data has the marker. A copy of it that has not run yet also has a backup label, and is a standby's.
         let ours = files::exists(&dir.join(MARKER)) && !files::exists(&dir.join("backup_label"));
         control.standby |= !ours && signals.iter().any(|name| files::exists(&dir.join(name)));
+        control.lineage = self.lineage()?;
         Ok(DataDir::Present(control))
     }
 
@@ -131,15 +133,37 @@ impl PgData {
     /// Writes the marker if the data has none, or that of a cluster of another name.
     pub(crate) fn ensure_marker(&self) -> Result<(), PostgresError> {
         if self.has_control_file() && !is_marked(self.postgres.data_dir(), &self.postgres.setup().scope) {
-            let system_id = self.control()?.system_id.to_string();
-            let text = serde_json::json!({ "scope": self.postgres.setup().scope, "system_id": system_id });
-            files::replace(
-                &self.postgres.data_dir().join(MARKER),
-                format!("{text}\n"),
-                self.postgres.owner(),
-            )?;
+            self.write_marker(None)?;
         }
         Ok(())
+    }
+
+    /// Records in the marker that the data has reached this timeline; blocking.
+    pub fn mark_lineage(&self, lineage: Lineage) -> Result<(), PostgresError> {
+        if self.lineage()? == Some(lineage) {
+            return Ok(());
+        }
+        self.write_marker(Some(lineage))
+    }
+
+    fn lineage(&self) -> Result<Option<Lineage>, PostgresError> {
+        let text = files::read(&self.postgres.data_dir().join(MARKER))?.unwrap_or_default();
+        let marker: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let is_ours = marker
+            .get("scope")
+            .is_some_and(|scope| *scope == self.postgres.setup().scope.as_str());
+        let lineage = marker.get("lineage").filter(|_| is_ours);
+        Ok(lineage.and_then(|value| serde_json::from_value(value.clone()).ok()))
+    }
+
+    fn write_marker(&self, lineage: Option<Lineage>) -> Result<(), PostgresError> {
+        let system_id = self.control()?.system_id.to_string();
+        let text = serde_json::json!({ "scope": self.postgres.setup().scope, "system_id": system_id, "lineage": lineage });
+        files::replace(
+            &self.postgres.data_dir().join(MARKER),
+            format!("{text}\n"),
+            self.postgres.owner(),
+        )
     }
 
     /// The dynamic configuration that Patroni or Matriarch saved in the data directory.

@@ -32,6 +32,7 @@ fn parse(text: &str) -> Result<Control, PostgresError> {
         timeline: Timeline(field(&fields, "Latest checkpoint's TimeLineID")?),
         recovery_timeline: Timeline(field(&fields, "Min recovery ending loc's timeline")?),
         state,
+        lineage: None,
         checkpoint: field(&fields, "Latest checkpoint location")?,
         redo: field(&fields, "Latest checkpoint's REDO location")?,
         segment: field(&fields, "Bytes per WAL segment")?,

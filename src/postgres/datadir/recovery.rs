@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use tokio::sync::watch;
 
 /// Settings for this run: it ends the recovery, and logs no password.
-const SETTINGS: [&str; 5] = [
+const SETTINGS: [&str; 6] = [
     "hot_standby=off",
+    "recovery_min_apply_delay=0",
     "log_statement=none",
     "log_min_error_statement=panic",
     "log_min_duration_statement=-1",

@@ -53,7 +53,9 @@ impl Session {
         let work = async {
             let live = self.connections.connect().await?.client;
             if read_names(&live).await?.is_empty() {
-                return Err(PostgresError::Misconfigured("synchronous_standby_names is empty".to_owned()));
+                return Err(PostgresError::Misconfigured(
+                    "synchronous_standby_names is empty".to_owned(),
+                ));
             }
             live.run("perform a restartpoint", "CHECKPOINT").await
         };

@@ -271,6 +271,7 @@ pub(crate) mod tests {
 
     pub fn control() -> Control {
         Control {
+            lineage: None,
             standby: false,
             system_id: 1,
             timeline: Timeline(1),

@@ -12,7 +12,9 @@ use crate::RestoreGate;
 use crate::conf::syntax;
 use crate::server::processes::children;
 use crate::{Postgres, PostgresError, files};
-use matriarch_core::cluster::Timeline;
+use matriarch_core::cluster::{Timeline, WalFile};
+use matriarch_core::config::Effective;
+use matriarch_core::decide::archive::Lookup;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -40,6 +42,57 @@ pub(super) fn ungated(command: &str) -> &str {
 }
 
 impl Postgres {
+    /// The `restore_command` that is given, else that of the operator's file; blocking.
+    fn restore_command(&self, given: Option<String>) -> Result<Option<String>, PostgresError> {
+        let command = match (given, self.conf().operators_conf()?) {
+            (None, Some(file)) => {
+                let all = syntax::settings(&file, 0)?;
+                all.iter()
+                    .rfind(|setting| setting.name == NAME)
+                    .map(syntax::Setting::value)
+            }
+            (given, _) => given,
+        };
+        Ok(command.filter(|command| !command.is_empty()))
+    }
+
+    /// The last of the consecutive timelines after `own` whose history files are in the archive, or else `own`. No server need be running.
+    ///
+    /// # Errors
+    /// `restore_command` has timed out. If it fails, that cannot be told from a missing file.
+    pub async fn highest_archived_timeline(
+        &self,
+        effective: &Effective,
+        own: Timeline,
+    ) -> Result<Timeline, PostgresError> {
+        const FETCHED: &str = "pg_stat_tmp/matriarch_history";
+        const MOST: u32 = 1_000;
+        let given = effective.recovery.get(NAME).or(effective.parameters.get(NAME));
+        let Some(command) = self.restore_command(given.cloned())? else {
+            return Ok(own);
+        };
+        let mut highest = own;
+        for _ in 0..MOST {
+            let file = WalFile::History(highest.next());
+            let fetched = self
+                .run_restore_command(ungated(&command), &file, 0, FETCHED)
+                .await;
+            files::remove_file(&self.data_dir().join(FETCHED))?;
+            match fetched {
+                Ok(()) => highest = highest.next(),
+                Err(Lookup::NotFound) => break,
+                Err(_) => {
+                    return Err(PostgresError::Misconfigured(
+                        "restore_command has timed out, so the timelines in the WAL archive are unknown. Hint: repair the archive, or \
+                         remove it from the configuration"
+                            .to_owned(),
+                    ));
+                }
+            }
+        }
+        Ok(highest)
+    }
+
     /// Puts the `restore_command` of `recovery`, else of `parameters`, else of the operator's file behind the gate and into
     /// `recovery`, which is returned, and sets the gate.
     ///
@@ -53,16 +106,7 @@ impl Postgres {
     ) -> Result<BTreeMap<String, String>, PostgresError> {
         let given = recovery.get(NAME).or(parameters.get(NAME)).cloned();
         self.blocking(move |postgres| {
-            let command = match (given, postgres.conf().operators_conf()?) {
-                (None, Some(file)) => {
-                    let all = syntax::settings(&file, 0)?;
-                    all.iter()
-                        .rfind(|setting| setting.name == NAME)
-                        .map(syntax::Setting::value)
-                }
-                (given, _) => given,
-            };
-            if let Some(command) = command.filter(|command| !command.is_empty()) {
+            if let Some(command) = postgres.restore_command(given)? {
                 postgres.set_gate(gate)?;
                 recovery.insert(NAME.to_owned(), prefix() + ungated(&command));
             }

@@ -86,7 +86,6 @@ block 'install.md|0. Prerequisites|2' >/dev/null     # assumes an existing firew
 block 'install.md|1. Install the binary|1' >/dev/null # the binary is given
 block 'runbook.md|Audit log|1' >/dev/null             # output, not commands
 block 'runbook.md|A logical slot was created without the failover option|1' >/dev/null # has placeholders; needs PostgreSQL 17
-block 'runbook.md|The last primary is lost as well|1' >/dev/null # has placeholders
 
 for machine in $N1 $N2 $N3; do install_matriarch $machine; done
 run_init 'install.md|3. Generate node files, certificates and passwords|1'
