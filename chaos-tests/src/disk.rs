@@ -167,5 +167,9 @@ pub fn use_up_inodes(dir: &std::path::Path) {
     std::fs::create_dir(dir).unwrap();
     // The limit protects a file system that is not one of the tests' small ones.
     let is_refused = |number: u32| std::fs::File::create(dir.join(number.to_string())).is_err();
-    assert!((0..500_000).any(is_refused), "{} has too many inodes", dir.display());
+    assert!(
+        (0..500_000).any(is_refused),
+        "{} has too many inodes",
+        dir.display()
+    );
 }

@@ -10,7 +10,15 @@ use std::process::Command;
 
 fn copy(option: &str, from: &Path, to: &Path) {
     std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-    assert!(Command::new("cp").arg(option).arg(from).arg(to).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg(option)
+            .arg(from)
+            .arg(to)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// The directory of a version's files below `/usr` in Debian's layout.
@@ -45,7 +53,11 @@ fn update(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_package_update_under_running_servers_is_reported_and_a_failover_restores_redundancy() {
-    if !Path::new("/usr").join(version_dir()).join("bin/postgres").exists() {
+    if !Path::new("/usr")
+        .join(version_dir())
+        .join("bin/postgres")
+        .exists()
+    {
         matriarch_chaos::skipped!("Debian's PostgreSQL {} is not installed", plain::major());
         return;
     }
@@ -62,14 +74,22 @@ async fn a_package_update_under_running_servers_is_reported_and_a_failover_resto
     await_healthy(&cluster, old).await;
     cluster.nodes.iter().for_each(update);
     for node in &cluster.nodes {
-        await_status(&cluster, old, 1, &format!("[restart-pending] {}: it runs PostgreSQL", node.name)).await;
+        await_status(
+            &cluster,
+            old,
+            1,
+            &format!("[restart-pending] {}: it runs PostgreSQL", node.name),
+        )
+        .await;
     }
     cluster.nodes[old].kill_all();
     let new = cluster.await_primary(RETURN_S, |i| i != old).await;
     cluster.sql("CREATE TABLE written ()").await;
     cluster.nodes[old].start();
     cluster.await_converged(RETURN_S).await;
-    cluster.nodes[new].command("restart --rolling --pending --force").await;
+    cluster.nodes[new]
+        .command("restart --rolling --pending --force")
+        .await;
     await_healthy(&cluster, new).await;
 
     // A server that could not start again is not stopped.
@@ -78,8 +98,13 @@ async fn a_package_update_under_running_servers_is_reported_and_a_failover_resto
     let postmaster = standby.postgres.postmaster_pid();
     std::fs::remove_file(standby.dir.join("usr")).unwrap();
     await_condition(&cluster, primary, 2, Code::CannotStart).await;
-    let (code, printed) = cluster.nodes[primary].try_command("restart --rolling --force").await;
-    assert!(code != 0 && printed.contains("could not be started again"), "{printed}");
+    let (code, printed) = cluster.nodes[primary]
+        .try_command("restart --rolling --force")
+        .await;
+    assert!(
+        code != 0 && printed.contains("could not be started again"),
+        "{printed}"
+    );
     assert_eq!(standby.postgres.postmaster_pid(), postmaster);
 }
 
@@ -92,7 +117,9 @@ async fn an_archive_that_only_the_primary_knows_is_reported_before_and_after_a_s
     let cluster = TestCluster::start(3, options).await;
     let old = cluster.await_converged(RETURN_S).await;
     await_healthy(&cluster, old).await;
-    cluster.sql("ALTER SYSTEM SET archive_command = 'cp %p /dev/null'").await;
+    cluster
+        .sql("ALTER SYSTEM SET archive_command = 'cp %p /dev/null'")
+        .await;
     cluster.sql("SELECT pg_reload_conf()").await;
     await_condition(&cluster, old, 1, Code::CannotArchive).await;
     let text = await_status(&cluster, old, 1, "archive_command differs").await;
@@ -123,15 +150,26 @@ async fn a_standby_without_the_locale_of_a_database_is_not_promoted() {
     }
     let old = cluster.await_converged(STARTUP_S).await;
     // The name breaks a tie, so the first standby would be elected.
-    let [lacking, sound] = cluster.others(old)[..] else { unreachable!() };
+    let [lacking, sound] = cluster.others(old)[..] else {
+        unreachable!()
+    };
     for node in [old, sound] {
         copy("-R", locale, &cluster.nodes[node].dir.join("locales/xx_XX.utf8"));
     }
-    cluster.sql("CREATE DATABASE shop TEMPLATE template0 LOCALE 'xx_XX.utf8'").await;
+    cluster
+        .sql("CREATE DATABASE shop TEMPLATE template0 LOCALE 'xx_XX.utf8'")
+        .await;
     await_condition(&cluster, sound, 1, Code::DatabaseUnusable).await;
     let names = format!("commits wait for 1 of: {}\n", cluster.nodes[sound].name);
     await_status(&cluster, sound, 1, &names).await;
-    let is_settled = async || cluster.nodes[sound].rest.explain("/sync/settled").await.as_deref() == Some("true");
+    let is_settled = async || {
+        cluster.nodes[sound]
+            .rest
+            .explain("/sync/settled")
+            .await
+            .as_deref()
+            == Some("true")
+    };
     cluster.until("the new quorum", RETURN_S, is_settled).await;
     cluster.nodes[old].kill_all();
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;

@@ -20,7 +20,7 @@ impl Core {
             me: &observed.config.name,
             data: &self.data.data,
             fork: self.data.fork,
-            reached: ledger.reached,
+            reached: self.reached(),
             primary: observed.primary_position(self.data.end_at),
             unconfirmed_ms: self.primary.unconfirmed_ms(now),
             process: self.process(observed),

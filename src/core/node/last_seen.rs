@@ -5,8 +5,8 @@
 use super::Core;
 use super::action::Action;
 use super::observation::Observation;
-use crate::cluster::{Incarnation, Moment, WalEnd};
-use crate::decide::duty::Data;
+use crate::cluster::{Incarnation, Moment, Timeline, WalEnd};
+use crate::decide::duty::{Data, Duty};
 use crate::postgres::{Probe, WalOnDisk};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ pub struct LastSeen {
     pub flushed: Option<WalEnd>,
     /// Whether it wrote that position as a primary.
     pub was_primary: bool,
+    /// The newest timeline of a primary that it was told to follow while it was on an earlier one.
+    pub follows: Option<Timeline>,
     /// A primary's [`Probe::start_time`], and the [`Probe::loaded_us`] up to which its settings were verified.
     pub verified: Option<(String, i64)>,
 }
@@ -56,31 +58,54 @@ impl Core {
         self.recorder.seen = seen;
     }
 
-    /// The furthest position that the present copy is known to have flushed.
-    pub(super) fn known_flush(&self) -> Option<WalEnd> {
-        let seen = &self.recorder.seen;
-        let is_same = (seen.incarnation, seen.system_id) == (self.ledger.incarnation, self.data.system_id());
-        seen.flushed.filter(|_| is_same)
+    /// The record, if it is about the present copy.
+    fn last_seen(&self) -> Option<&LastSeen> {
+        let subject = (self.ledger.incarnation, self.data.system_id());
+        Some(&self.recorder.seen).filter(|seen| (seen.incarnation, seen.system_id) == subject)
     }
 
-    /// Updates the record from the newest probe.
+    /// The furthest position that the present copy is known to have flushed.
+    pub(super) fn known_flush(&self) -> Option<WalEnd> {
+        self.last_seen()?.flushed
+    }
+
+    /// The newest timeline that this copy may have reached by replication. A standby can stop before the ledger has recorded it.
+    pub(super) fn reached(&self) -> Option<Timeline> {
+        let follows = self
+            .last_seen()
+            .and_then(|seen| seen.follows)
+            .filter(|_| self.data.standby);
+        self.ledger
+            .reached
+            .map(|reached| reached.max(follows.unwrap_or(reached)))
+    }
+
+    /// Updates the record from the duty and the newest probe.
     pub(super) fn record_seen(&mut self, observed: &Observation) {
         let subject = (self.ledger.incarnation, self.data.system_id());
-        let probe = observed.probe().filter(|probe| {
-            let is_settled = self.ledger.doing.is_none() && !self.operations.stops();
-            is_settled && subject.0.is_some() && subject.1.is_some() && probe.system_id == subject.1
-        });
+        if subject.0.is_none()
+            || subject.1.is_none()
+            || self.ledger.doing.is_some()
+            || self.operations.stops()
+        {
+            return;
+        }
         let is_verified = self.role.is_verified_primary() && !self.read_back.awaits_record(observed);
+        let own = self.postmaster.timeline(observed).max(self.data.timeline);
         let Recorder {
             seen,
             written,
             written_at,
         } = &mut self.recorder;
-        if let Some(probe) = probe {
-            if (seen.incarnation, seen.system_id) != subject {
-                *seen = LastSeen::default();
-                (seen.incarnation, seen.system_id) = subject;
-            }
+        if (seen.incarnation, seen.system_id) != subject {
+            *seen = LastSeen::default();
+            (seen.incarnation, seen.system_id) = subject;
+        }
+        let agreed = observed.state.primacy.origin().and_then(|(_, timeline)| timeline);
+        if matches!(self.duty, Duty::Follow(_)) && own < agreed {
+            seen.follows = agreed;
+        }
+        if let Some(probe) = observed.probe().filter(|probe| probe.system_id == subject.1) {
             let lsn = probe.location.or(probe.received.max(probe.replayed));
             let flushed = probe
                 .timeline
@@ -98,8 +123,9 @@ impl Core {
                 seen.verified = Some((probe.start_time.clone(), probe.loaded_us));
             }
         }
-        // A reload that is not recorded would later count as somebody else's.
-        let is_due = seen.verified != written.verified || observed.now.since(*written_at) >= WRITE_EVERY_MS;
+        // A reload or a change of timeline that is not recorded would later count as an external one.
+        let is_due = (&seen.verified, seen.follows) != (&written.verified, written.follows)
+            || observed.now.since(*written_at) >= WRITE_EVERY_MS;
         if is_due && seen != written {
             written.clone_from(seen);
             *written_at = observed.now;

@@ -392,7 +392,6 @@ impl Core {
         let due = self.callbacks.update(self.process(observed), runs_epoch, leads);
         self.actions.call_back(due);
         self.compare_settings(observed);
-        self.record_seen(observed);
         self.bind_lease(observed);
         self.note_repair(observed);
         self.cancel_sourceless_reinit(observed);
@@ -401,6 +400,7 @@ impl Core {
         let (rule, duty) = self.decide_duty(observed);
         self.duty_rule = rule;
         self.duty = duty;
+        self.record_seen(observed);
         self.watch_upstream_rewind(observed);
         self.watch_restarts(observed);
         if self.why_to_restart(observed).is_some() {

@@ -57,6 +57,7 @@ impl Postmaster {
             return;
         };
         self.timeline = self.timeline.max(probe.timeline);
+        data.standby = probe.in_recovery;
         self.is_armed &= !probe.in_force.names.is_empty();
         if let Some(timeline) = self.timeline {
             // The beginning of the timeline proves a promotion, even if the promoted node can no longer report it.

@@ -381,7 +381,7 @@ impl Core {
             found_stopped: pid.is_none() && !self.wal.saw_primary,
             diverged: self.divergence().is_some(),
             continues_replay: self.continues_replay(observed),
-            reached: self.ledger.reached,
+            reached: self.reached(),
             locked_out: locked_out(observed).is_some(),
             is_stranded: self.stall.is_stranded(observed.now),
             tablespaces: self.health.tablespaces.clone(),

@@ -528,7 +528,7 @@ fn found(words: &[(String, String)]) -> DataDir {
             system_id: number(id),
             timeline: Timeline(1),
             state: String::new(),
-            standby: false,
+            standby: words.iter().any(|(key, _)| key == "standby"),
             lineage: None,
             checkpoint: Lsn(0),
             redo: Lsn(0x28),
