@@ -195,6 +195,8 @@ faults! {
     ConnectionStorm = "connection-storm",
     /// Every new session waits for a lock on shared catalogs.
     CatalogLock = "catalog-lock",
+    /// Standbys get a fault that has no effect until the next failover.
+    LatentDefect = "latent-defect",
 }
 
 impl Fault {
@@ -259,6 +261,7 @@ impl Fault {
                 self,
                 Self::OldDiskPrimary
                     | Self::OldDiskNode
+                    | Self::LatentDefect
                     | Self::DamagedWal
                     | Self::StopReceiver
                     | Self::SlowArchive
@@ -365,6 +368,7 @@ impl Fault {
             Self::LosePrimarySite | Self::LoseOtherSite | Self::IsolateSite => {
                 super::inject_site::inject(self, testbed, pick).await
             }
+            Self::LatentDefect => Box::pin(super::inject_latent::inject(testbed, pick)).await,
             Self::Delay => inject_network::delay(testbed, pick).await,
             Self::SyncPostgres | Self::SyncDaemon => inject_fsync::inject(self, testbed, pick).await,
             Self::KillInMembership => inject_membership::inject(testbed, pick).await,

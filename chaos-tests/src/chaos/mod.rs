@@ -31,6 +31,7 @@ mod inject_data;
 mod inject_disk;
 mod inject_fsync;
 pub mod inject_gray;
+mod inject_latent;
 pub mod inject_membership;
 mod inject_network;
 mod inject_process;

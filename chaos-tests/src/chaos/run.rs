@@ -146,7 +146,9 @@ pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>)
 pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
     let (mut kinds, mut skipped) = possible(testbed, &plan.kinds);
     if plan.upgrade.is_some() {
-        let gray = kinds.extract_if(.., |fault| inject_gray::is_gray(*fault));
+        let gray = kinds.extract_if(.., |fault| {
+            inject_gray::is_gray(*fault) || *fault == Fault::LatentDefect
+        });
         skipped.extend(
             gray.map(|fault| format!("{}: the upgrade restarts the primary at any time", fault.name())),
         );
