@@ -26,18 +26,21 @@ const MAX_ADDRESSES: usize = 10_000;
 pub(super) struct PasswordThrottle {
     /// When the next password of an address may be checked.
     next: Mutex<HashMap<IpAddr, Moment>>,
+    /// Held during a check, so that a request that arrives at the same time sees its result.
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl PasswordThrottle {
-    /// Waits for this address's turn; returns false if too many requests are waiting.
-    pub(super) async fn wait_turn(&self, address: IpAddr) -> bool {
-        match self.reserve(network(address), clock::now()) {
-            Some(wait_ms) => {
-                tokio::time::sleep(Duration::from_millis(wait_ms)).await;
-                true
-            }
-            None => false,
+    /// Waits for this address's turn; `None` if too many requests are waiting. Hold the guard until the result is recorded.
+    pub(super) async fn wait_turn(&self, address: IpAddr) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        let turn = self.turn.lock().await;
+        let wait_ms = self.reserve(network(address), clock::now())?;
+        if wait_ms == 0 {
+            return Some(turn);
         }
+        drop(turn);
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+        Some(self.turn.lock().await)
     }
 
     /// Reserves the next check and returns how long to wait for it; `None` if that is too long.
@@ -83,6 +86,20 @@ impl PasswordThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_guess_that_arrives_with_the_first_is_delayed() {
+        let throttle = PasswordThrottle::default();
+        let address: IpAddr = "192.0.2.1".parse().unwrap();
+        let guess = async || {
+            let _turn = throttle.wait_turn(address).await.unwrap();
+            tokio::task::yield_now().await;
+            throttle.rejected(address);
+            clock::now()
+        };
+        let (one, other) = tokio::join!(guess(), guess());
+        assert!(one.max(other).since(one.min(other)) > 900);
+    }
 
     #[test]
     fn after_a_wrong_password_there_is_one_check_a_second() {

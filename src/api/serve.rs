@@ -413,11 +413,14 @@ impl ApiState {
         let authorization = authorization.map(|value| value.to_str().unwrap_or_default());
         let access = self.settings.latest().access.clone();
         let checks_password = authorization.is_some() && access.requires_password();
-        if checks_password && !self.password_throttle.wait_turn(client.address).await {
+        let _turn = if checks_password {
             let why =
                 "too many failed authentication attempts from this address. Hint: retry in a few seconds";
-            return Err(Reply::message(StatusCode::TOO_MANY_REQUESTS, why));
-        }
+            let turn = self.password_throttle.wait_turn(client.address).await;
+            Some(turn.ok_or_else(|| Reply::message(StatusCode::TOO_MANY_REQUESTS, why))?)
+        } else {
+            None
+        };
         let caller = Caller {
             address: client.address,
             is_local: client.is_local && !is_proxied,
