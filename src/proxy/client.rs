@@ -86,7 +86,7 @@ impl Accepted {
         let end = (&mut relay).await;
         drop(here);
         match end {
-            End::Deposed | End::Lost => counters.cut.add(1),
+            End::Deposed | End::Promoted | End::Lost => counters.cut.add(1),
             End::ProtocolViolation => counters.garbage.add(1),
             End::Closed | End::Stopping | End::InDoubt => {}
         }

@@ -29,6 +29,8 @@ pub(crate) enum Refusal {
     EarlyData,
     /// The server is no longer the primary.
     Deposed,
+    /// The server of a reader has become the primary.
+    Promoted,
     /// The proxy is shutting down.
     Stopping,
     /// Its login slot was given to another client.
@@ -62,7 +64,7 @@ impl Refusal {
             | Self::Rejected
             | Self::NoEntry
             | Self::RuleUnusable => "28000",
-            Self::Deposed | Self::Stopping => "57P01",
+            Self::Deposed | Self::Promoted | Self::Stopping => "57P01",
         }
     }
 
@@ -88,6 +90,7 @@ impl Refusal {
             Self::RulesUnknown => "the proxy could not read the server's roles and pg_hba.conf",
             Self::EarlyData => "received unencrypted data after SSL request",
             Self::Deposed => "terminating connection because its server is no longer the primary",
+            Self::Promoted => "terminating read-only connection because its server is becoming the primary",
             Self::Stopping => "terminating connection because the proxy is shutting down",
         }
     }
@@ -95,7 +98,7 @@ impl Refusal {
     fn hint(self) -> Option<&'static str> {
         match self {
             Self::NoPrimary | Self::NoReplica => Some("Retry the connection; a failover may be in progress."),
-            Self::Deposed | Self::Stopping => {
+            Self::Deposed | Self::Promoted | Self::Stopping => {
                 Some("Reconnect, and retry any transaction that was in progress.")
             }
             Self::TooMany => Some("The limit is proxy.max_connections."),

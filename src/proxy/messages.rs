@@ -145,6 +145,11 @@ pub struct Routes {
 }
 
 impl Routes {
+    /// Whether this server is the primary, or is being promoted.
+    pub(crate) fn is_primary(&self, server: &Endpoint) -> bool {
+        self.rw.as_ref().or(self.next.as_ref()) == Some(server)
+    }
+
     /// Whether sessions are about to leave this primary in a planned change.
     pub(crate) fn is_leaving(&self, primary: &Endpoint) -> bool {
         self.is_cutover || self.next.as_ref().is_some_and(|next| next != primary)

@@ -175,6 +175,9 @@ impl Relay {
         if self.server.is_deposed(&self.proxy) {
             return Some(End::Deposed);
         }
+        if self.server.is_promoted(&self.proxy) {
+            return Some(End::Promoted);
+        }
         if self.has_pending_request() {
             // No answer would be forwarded, and the client's keepalives reach only this proxy.
             if self.server.epoch.is_some() && self.proxy.routes.latest().is_isolated {

@@ -47,6 +47,13 @@ impl ServerConnection {
         self.epoch
             .is_some_and(|epoch| proxy.routes.latest().epoch > epoch)
     }
+
+    /// Whether this is a reader's connection to the primary, although `ro_on_primary` is off.
+    pub(crate) fn is_promoted(&self, proxy: &ProxyState) -> bool {
+        self.epoch.is_none()
+            && !proxy.options.latest().ro_on_primary
+            && proxy.routes.latest().is_primary(&self.endpoint)
+    }
 }
 
 /// A connection on which a client logs in: the server has answered its first packet.
@@ -86,7 +93,7 @@ pub(crate) fn choose(
     let replica = routes
         .ro
         .iter()
-        .filter(|server| !tried.contains(server))
+        .filter(|server| !tried.contains(server) && (options.ro_on_primary || !routes.is_primary(server)))
         .min_by_key(|server| load(server));
     let replica = replica.cloned().map(|server| (server, None));
     // A reader at the primary gets the same guarantees as one at a replica.
@@ -133,7 +140,9 @@ impl ServerSearch<'_> {
             if left == 0 || self.port == Port::Rw && now.is_isolated {
                 return Err(Some(refusal));
             }
-            let untried = self.port == Port::Ro && now.ro.iter().any(|server| !tried.contains(server));
+            let untried = self.port == Port::Ro
+                && choose(&now, self.options, self.port, &tried, |_| 0)
+                    .is_some_and(|(server, _)| now.ro.contains(&server) && !tried.contains(&server));
             if !untried {
                 tried.clear();
                 let again = candidate.map(|_| pause_ms);
@@ -328,5 +337,8 @@ mod tests {
         assert_eq!(rw(&routes), Some((at(1), Some(Epoch(3)))));
         routes.rw = None;
         assert_eq!(rw(&routes), None);
+        // A replica that is being promoted is still listed.
+        routes.next = Some(at(3));
+        assert_eq!(ro(&routes, &options, &[]), Some(2));
     }
 }

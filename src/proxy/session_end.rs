@@ -13,6 +13,8 @@ pub(crate) enum End {
     Closed,
     /// Its server is no longer the primary.
     Deposed,
+    /// It is a reader's, and its server has become the primary.
+    Promoted,
     /// The connection to its server was lost, and the client does not know.
     Lost,
     /// The proxy is shutting down.
@@ -71,12 +73,15 @@ impl Relay {
             self.counters.unmoved(why.label());
         }
         Some(match end {
-            End::Deposed | End::Lost | End::Stopping if self.may_have_committed() => session::unanswered(),
+            End::Deposed | End::Promoted | End::Lost | End::Stopping if self.may_have_committed() => {
+                session::unanswered()
+            }
             End::Deposed | End::Lost if !self.tracker.is_ready() => Refusal::NoPrimary.to_message(),
             End::Deposed | End::Lost => match self.move_error() {
                 MoveError::Fixed(why) => session::moved_away(why),
                 MoveError::Timeout | MoveError::Refused => Refusal::Deposed.to_message(),
             },
+            End::Promoted => Refusal::Promoted.to_message(),
             End::Stopping => Refusal::Stopping.to_message(),
             End::InDoubt => session::unknown_commit(),
             End::Closed | End::ProtocolViolation => return None,

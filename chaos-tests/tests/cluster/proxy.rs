@@ -125,7 +125,9 @@ async fn listening(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
-    let cluster = TestCluster::start(3, options()).await;
+    let mut options = options();
+    options.sections += "  ro_on_primary: false\n";
+    let cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_converged(RETURN_S).await;
     listening(&cluster).await;
     // Every proxy lists both standbys.
@@ -164,6 +166,19 @@ async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     assert!(!server(&open(&read_write).await.unwrap()).await.unwrap().1);
     a_statement_is_cancelled(&cluster.nodes[0]).await;
     assert_garbage_is_counted(&cluster.nodes[1]).await;
+
+    // A promotion terminates the readers of that replica only.
+    let is_first = |node: &Node| node.ip.to_string() == places[0];
+    let new = cluster.nodes.iter().position(is_first).unwrap();
+    cluster.switch_over(primary, new).await;
+    cluster
+        .assert_eventually(
+            "the reader of the new primary is terminated",
+            RETURN_S,
+            async || readers[0].is_closed(),
+        )
+        .await;
+    assert!(server(&readers[1]).await.unwrap().1);
 }
 
 /// A read-only session, and the replica that it is connected to.
