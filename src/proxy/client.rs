@@ -208,7 +208,7 @@ impl Handshake {
         match &request {
             ConnectionRequest::Cancel(key) => {
                 self.counters.cancels.add(1);
-                cancel::pass_on(&self.proxy, key).await;
+                cancel::pass_on(&self.proxy, key, self.client.stream.is_encrypted()).await;
                 // An encrypted client reports an error if the connection closes without close_notify.
                 self.client.stream.close_with(&[]);
             }

@@ -289,7 +289,8 @@ impl Relay {
     /// Directs the client's cancel requests to the current backend.
     fn note_keys(&mut self) {
         if let Some(keys) = self.tracker.keys() {
-            self.registration.note_keys(&self.server.endpoint, keys);
+            self.registration
+                .note_keys(&self.server.endpoint, self.server.stream.is_encrypted(), keys);
         }
     }
 

@@ -207,6 +207,8 @@ struct AtomicLease {
 pub(crate) struct Backend {
     pub(crate) server: Endpoint,
     pub(crate) key: BackendKey,
+    /// Whether the session's connection to the server is encrypted.
+    pub(crate) is_encrypted: bool,
 }
 
 /// State shared by all sessions.
@@ -466,10 +468,16 @@ pub(crate) struct Registration {
 
 impl Registration {
     /// Records the cancel key that the client was given, and the backend's own key, for which it stands.
-    pub(crate) fn note_keys(&mut self, server: &Endpoint, (issued, key): (&BackendKey, &BackendKey)) {
+    pub(crate) fn note_keys(
+        &mut self,
+        server: &Endpoint,
+        is_encrypted: bool,
+        (issued, key): (&BackendKey, &BackendKey),
+    ) {
         let backend = Backend {
             server: server.clone(),
             key: key.clone(),
+            is_encrypted,
         };
         *lock(&self.signal.backend) = Some(backend);
         if self.key.is_none() {

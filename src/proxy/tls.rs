@@ -144,6 +144,11 @@ impl ServerTls {
         })
     }
 
+    /// A configuration that accepts any certificate. The node file names no CA for those of the other proxies.
+    pub(crate) fn unverified() -> Self {
+        Self::load(&ProxyOptions::default()).unwrap_or_default()
+    }
+
     /// A configuration with which every connection fails that must be encrypted.
     fn unloaded(options: &ProxyOptions) -> Self {
         Self {
