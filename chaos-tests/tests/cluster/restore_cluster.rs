@@ -162,6 +162,8 @@ async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
 }
 
 const COUNT: &str = "SELECT count(*) FROM t";
+const ENABLE: &str = "ALTER SUBSCRIPTION feed ENABLE";
+const IS_ENABLED: &str = "SELECT subenabled FROM pg_subscription";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
@@ -192,6 +194,12 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     }
     cluster.sql(&format!("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY) TABLESPACE {space}; CREATE TABLE u AS SELECT 1 AS id")).await;
     cluster.sql("INSERT INTO t SELECT generate_series(1, 1000)").await;
+    cluster
+        .sql(
+            "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed WITH (connect = false)",
+        )
+        .await;
+    cluster.sql(ENABLE).await;
     cluster.take_backup().await;
     cluster.sql("INSERT INTO t VALUES (1001); ALTER ROLE replicator PASSWORD 'an-old-one' VALID UNTIL '2020-01-01'",
     )
@@ -237,6 +245,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     )
     .await;
     assert_eq!(cluster.primary().await, Some(2));
+    assert_eq!(cluster.sql(IS_ENABLED).await, "f");
     for node in &cluster.nodes[..2] {
         assert!(
             node.log().contains("rewinding:") && !node.log().contains("rewind failed"),
@@ -252,6 +261,8 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
 
     run(&cluster, 0, 0, &["restore", "rollback", "--force"]).await;
     expect_everywhere(&cluster, "SELECT sum(id) FROM t", "7").await;
+    assert_eq!(cluster.sql(IS_ENABLED).await, "f");
+    cluster.sql(ENABLE).await;
 
     let rolled_back_at = cluster.sql("SELECT now()::text").await;
 
@@ -345,6 +356,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     single.nodes[0].start();
     let has_rows = async || single.nodes[0].postgres.sql("SELECT sum(id) FROM t").await.ok();
     assert_eq!(single.find("the restored server", STARTUP_S, has_rows).await, "7");
+    assert_eq!(single.nodes[0].postgres.sql(IS_ENABLED).await.as_deref(), Ok("f"));
 
     // Its own history does not show which timeline was in production at an earlier time.
     single

@@ -53,6 +53,11 @@ const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN p
 const CHECK_TABLES: &str = "SELECT format('table %s, block %s: %s', c.oid::regclass, v.blkno, v.msg) \
     FROM (SELECT oid FROM pg_class WHERE relkind IN ('r', 'm', 't') AND relpersistence = 'p' AND relam = 2 OFFSET 0) c, verify_heapam(c.oid, true, true) v LIMIT 1";
 
+/// A publisher does not send changes again that were confirmed after the recovery target, so a subscription would skip them without an
+/// error. Unlike ALTER SUBSCRIPTION, this covers all databases and fires no event trigger.
+pub(super) const DISABLE_SUBSCRIPTIONS: &str =
+    "UPDATE pg_catalog.pg_subscription SET subenabled = false WHERE subenabled RETURNING subname::text";
+
 /// The copy of one restore.
 #[derive(Clone)]
 pub struct BackupCopy {
@@ -334,10 +339,29 @@ impl BackupCopy {
         if spec.id.1 == CopyKind::Restored {
             self.roll_back_prepared().await?;
         }
+        if spec.plan.mode.replaces_data() {
+            self.disable_subscriptions().await?;
+        }
         if spec.plan.port.is_some() {
             self.set_passwords().await?;
         }
         Ok(fork)
+    }
+
+    async fn disable_subscriptions(&self) -> Result<(), PostgresError> {
+        let live = self
+            .server
+            .connect(&self.repository.postgres.setup().database)
+            .await?;
+        let disabled = live.query(DISABLE_SUBSCRIPTIONS, &[]).await;
+        for row in disabled.map_err(refused("disable the subscriptions of the copy"))? {
+            tracing::warn!(
+                "subscription {} is disabled in the restored data, because it could skip changes. Hint: resynchronize it, or \
+                 run ALTER SUBSCRIPTION ... ENABLE",
+                row.get::<_, &str>(0)
+            );
+        }
+        Ok(())
     }
 
     async fn set_passwords(&self) -> Result<(), PostgresError> {

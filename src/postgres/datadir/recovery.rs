@@ -29,12 +29,14 @@ impl Postgres {
     /// # Errors
     /// The recovery fails or ends before its target.
     pub async fn recover(&self, progress: watch::Sender<Option<String>>) -> Result<(), PostgresError> {
-        self.recover_as(InstanceKind::OwnRecovery, progress).await
+        self.recover_as(InstanceKind::OwnRecovery, "", progress).await
     }
 
+    /// Does the same, and then runs `statement`, which is one line or empty.
     pub(crate) async fn recover_as(
         &self,
         kind: InstanceKind,
+        statement: &str,
         progress: watch::Sender<Option<String>>,
     ) -> Result<(), PostgresError> {
         let setup = self.setup();
@@ -43,7 +45,7 @@ impl Postgres {
         files::remove_file(&data_dir.join("standby.signal"))?;
         files::remove_file(&data_dir.join("recovery.signal"))?;
         files::create(&data_dir.join("recovery.signal"), "", owner)?;
-        let input = Temporary::file(&self.first_statements(), owner)?;
+        let input = Temporary::file(&(self.first_statements() + statement), owner)?;
         let stdin = std::fs::File::open(&input.0).map_err(PostgresError::file("read the file", &input.0))?;
         let settings = SETTINGS.into_iter().flat_map(|setting| ["-c", setting]);
         let program = Program::long("postgres")

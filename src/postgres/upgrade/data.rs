@@ -150,7 +150,7 @@ impl UpgradeData {
         let recovered = self
             .postgres
             .renewed(setup)
-            .recover_as(InstanceKind::UpgradeCopy, progress)
+            .recover_as(InstanceKind::UpgradeCopy, "", progress)
             .await;
         files::make_private_dir(&links, owner).and(recovered)
     }
