@@ -4,6 +4,8 @@ use crate::{RETURN_S, matriarch};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain};
 
 const LOGICAL: &str = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
+/// Counts the slots whose creation has begun and is not recorded yet.
+const INTENTS: &str = "SELECT count(*) FROM pg_replication_origin WHERE roname LIKE 'matriarch_slot_%.%'";
 
 async fn start_cluster(nodes: usize) -> (TestCluster, usize) {
     let mut options = Options::low_wal_retention().with("loop_wait: 2");
@@ -74,6 +76,20 @@ async fn a_broken_slot_does_not_block_the_others() {
     await_slots(&cluster, primary, "broken cdc").await;
     await_warning(&cluster, primary, "replication slot broken", false).await;
 
+    // The primary of another timeline has begun to create a slot, which may have had a consumer.
+    set_slots(
+        &cluster,
+        primary,
+        &format!(r#""gone": {}"#, LOGICAL.replace("postgres", "absent")),
+    )
+    .await;
+    await_warning(&cluster, primary, "replication slot gone", true).await;
+    assert_eq!(cluster.sql(INTENTS).await, "0");
+    cluster
+        .sql("SELECT pg_replication_origin_create('matriarch_slot_gone.00000000')")
+        .await;
+    await_warning(&cluster, primary, "gone is lost", true).await;
+
     // The cluster is asynchronous, so no version holds a subscriber back.
     let (_, text) = matriarch(&["check", cluster.nodes[primary].file().to_str().unwrap()]).await;
     assert!(text.contains("can skip rows after a failover"), "{text}");
@@ -89,12 +105,25 @@ async fn a_new_slot_of_an_idle_cluster_is_copied_before_its_consumer_starts() {
     // A row that is written as soon as a slot exists is not skipped. The lock delays the slot's record until then.
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await.unwrap();
     sql("CREATE TABLE changes (id int)").await;
-    let insert = "DO $$ BEGIN LOCK pg_replication_origin IN SHARE MODE; \
+    let insert = "DO $$ BEGIN \
         WHILE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'early' AND confirmed_flush_lsn IS NOT NULL) \
-        LOOP PERFORM pg_sleep(0.001); END LOOP; INSERT INTO changes VALUES (1); END $$";
+        LOOP PERFORM pg_sleep(0.001); END LOOP; INSERT INTO changes VALUES (1); END $$; COMMIT";
     let slots = format!(r#""early": {LOGICAL}, "later": {LOGICAL}"#);
-    tokio::join!(sql(insert), set_slots(&cluster, primary, &slots));
+    let open = crate::promotion::session(&cluster.nodes[primary], "BEGIN; SELECT txid_current()").await;
+    set_slots(&cluster, primary, &slots).await;
+    let has_begun =
+        async || sql("SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'early'").await == "1";
+    cluster.until("the creation has begun", RETURN_S, has_begun).await;
+    assert_eq!(sql(INTENTS).await, "1");
+    let lock = "BEGIN; LOCK pg_replication_origin IN SHARE MODE";
+    let writer = crate::promotion::session(&cluster.nodes[primary], lock).await;
+    open.batch_execute("COMMIT").await.unwrap();
+    writer.batch_execute(insert).await.unwrap();
     await_slots(&cluster, primary, "cdc early later").await;
+    let is_recorded = async || sql(INTENTS).await == "0";
+    cluster
+        .until("records replace the intents", RETURN_S, is_recorded)
+        .await;
     let read =
         "SELECT count(*) FROM pg_logical_slot_peek_changes('early', NULL, NULL) WHERE data LIKE '%INSERT%'";
     assert_eq!(sql(read).await, "1");

@@ -7,7 +7,8 @@
 //!
 //! A logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
 //! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
-//! standby, clone and backup.
+//! standby, clone and backup. That record follows the creation, so an *intent* precedes it: `matriarch_slot_<name>.<timeline>`. The primary
+//! of that timeline may repeat the creation; for any other, the slot may have had a consumer.
 
 use crate::server::processes::children;
 use crate::sql::connections::query;
@@ -28,7 +29,7 @@ const COMPLETE: &str = "matriarch.complete";
 /// Prefix of the replication origin that records that a logical slot has existed.
 const ORIGIN: &str = "matriarch_slot_";
 
-/// The interval of checking whether the WAL writer has flushed a record.
+/// The interval of checking whether the WAL writer or the standbys have flushed a record.
 const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 /// The purposes of statements, for error messages.
@@ -90,15 +91,15 @@ impl Slots {
         plugin: &str,
         synchronized: bool,
     ) -> Result<LogicalSlotState, PostgresError> {
-        const RECORDED: &str = "SELECT FROM pg_catalog.pg_replication_origin WHERE roname = $1";
+        const RECORDS: &str = "SELECT roname FROM pg_catalog.pg_replication_origin WHERE pg_catalog.split_part(roname, '.', 1) = $1";
         const RECORD: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
-             pg_catalog.pg_replication_origin_create($1)";
+             pg_catalog.pg_replication_origin_create($1), (SELECT pg_catalog.count(pg_catalog.pg_replication_origin_drop(roname)) \
+             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, $1 || '.'))";
+        const INTENT: &str = "SELECT $1 || '.' || pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
         let origin = format!("{ORIGIN}{name}");
-        let has_existed = !self
-            .connections
-            .rows(KEEP_RECORD, RECORDED, &[&origin])
-            .await?
-            .is_empty();
+        let records = self.connections.rows(KEEP_RECORD, RECORDS, &[&origin]).await?;
+        let records: Vec<String> = records.iter().map(|row| row.get(0)).collect();
+        let has_existed = records.contains(&origin);
         let mut oldest_xid = None;
         let state = match self.places(&[name.to_owned()]).await?.get(name) {
             Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
@@ -107,8 +108,15 @@ impl Slots {
             Some(_) => LogicalSlotState::Usable,
             None if has_existed => LogicalSlotState::Lost,
             None => {
-                oldest_xid = self.create_logical(name, database, plugin, synchronized).await?;
-                LogicalSlotState::Usable
+                let intent = self.connections.rows(KEEP_RECORD, INTENT, &[&origin]).await?;
+                let intent: String = intent.first().map(|row| row.get(0)).unwrap_or_default();
+                if records.iter().any(|record| *record != intent) {
+                    LogicalSlotState::Lost
+                } else {
+                    let creation = Box::pin(self.create_logical(name, database, plugin, synchronized));
+                    oldest_xid = Box::pin(self.with_intent(&intent, name, database, creation)).await?;
+                    LogicalSlotState::Usable
+                }
             }
         };
         if !has_existed {
@@ -120,6 +128,49 @@ impl Slots {
             tracing::debug!("{why}");
         }
         Ok(state)
+    }
+
+    /// Runs the creation of a slot once the synchronous standbys have its intent. A failure withdraws the intent, or else the next primary
+    /// would report a slot as lost that has never existed.
+    async fn with_intent<T>(
+        &self,
+        intent: &str,
+        name: &str,
+        database: &str,
+        creation: impl Future<Output = Result<T, PostgresError>>,
+    ) -> Result<T, PostgresError> {
+        const WRITE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_create($1) \
+             WHERE pg_catalog.pg_replication_origin_oid($1) IS NULL";
+        const END: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
+        // A synchronous commit would keep its lock on the catalog for as long as no standby answers.
+        const ARRIVED: &str = "SELECT coalesce(pg_catalog.bool_and(flush_lsn >= $1::text::pg_lsn), \
+             pg_catalog.current_setting('synchronous_standby_names') = '') FROM pg_catalog.pg_stat_replication WHERE sync_state IN ('sync', 'quorum')";
+        const WITHDRAW: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
+             FROM pg_catalog.pg_replication_origin WHERE roname = $1 \
+             AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $2::text::name)";
+        let announce = async {
+            // Nothing is written while the database does not exist.
+            let live = self.connections.connect_to(database).await?;
+            live.query(WRITE, &[&intent])
+                .await
+                .map_err(refused(KEEP_RECORD))?;
+            let end: String = live.value(KEEP_RECORD, END, &[]).await?;
+            while !live.value::<bool>(KEEP_RECORD, ARRIVED, &[&end]).await? {
+                tokio::time::sleep(FLUSH_POLL).await;
+            }
+            Ok(())
+        };
+        let what = "waiting for the synchronous standbys before the creation of a slot";
+        let created = match with_timeout(what, STATEMENT_TIMEOUT, announce).await {
+            Ok(()) => creation.await,
+            Err(why) => Err(why),
+        };
+        if created.is_err() {
+            self.connections
+                .rows(KEEP_RECORD, WITHDRAW, &[&intent, &name])
+                .await?;
+        }
+        created
     }
 
     /// Advances a new slot past the transaction that recorded it, if no other transaction has an ID of `oldest_xid` or later. PostgreSQL
@@ -154,8 +205,8 @@ impl Slots {
     ) -> Result<(), PostgresError> {
         let forget = format!(
             "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
-             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1) \
-             AND ($2::text[] IS NULL OR roname = ANY($2))"
+             FROM pg_catalog.pg_replication_origin, pg_catalog.split_part(roname, '.', 1) AS origin \
+             WHERE pg_catalog.starts_with(origin, '{ORIGIN}') AND origin <> ALL($1) AND ($2::text[] IS NULL OR origin = ANY($2))"
         );
         let origins = |names: &[String]| -> Vec<String> {
             names.iter().map(|name| format!("{ORIGIN}{name}")).collect()
