@@ -41,6 +41,12 @@ pub(super) fn ungated(command: &str) -> &str {
     command.strip_prefix(&prefix()).unwrap_or(command)
 }
 
+/// The command with the prefix. A leading `exec` is removed: it would replace the shell, whose trap makes the call interruptible.
+fn gated(command: &str) -> String {
+    let command = ungated(command);
+    prefix() + command.trim_start().strip_prefix("exec ").unwrap_or(command)
+}
+
 impl Postgres {
     /// The `restore_command` that is given, else that of the operator's file; blocking.
     fn restore_command(&self, given: Option<String>) -> Result<Option<String>, PostgresError> {
@@ -108,7 +114,7 @@ impl Postgres {
         self.blocking(move |postgres| {
             if let Some(command) = postgres.restore_command(given)? {
                 postgres.set_gate(gate)?;
-                recovery.insert(NAME.to_owned(), prefix() + ungated(&command));
+                recovery.insert(NAME.to_owned(), gated(&command));
             }
             Ok(recovery)
         })
@@ -186,4 +192,17 @@ impl Postgres {
 fn descendants(pid: i32) -> Vec<i32> {
     let family = |child| std::iter::once(child).chain(descendants(child));
     children(pid).into_keys().flat_map(family).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_gets_one_prefix_and_does_not_replace_the_shell() {
+        for (given, run) in [("exec cp %f %p", "cp %f %p"), ("execute %f", "execute %f")] {
+            assert_eq!(gated(given), prefix() + run);
+            assert_eq!(gated(&gated(given)), prefix() + run);
+        }
+    }
 }
