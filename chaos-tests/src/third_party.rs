@@ -55,7 +55,7 @@ pub fn frontend_ip(node: Ipv4Addr) -> Ipv4Addr {
 }
 
 /// Starts HAProxy at [`frontend_ip`], with its files in `dir`. `text` is its configuration, in which the nodes are 10.0.0.11 and so on,
-/// as in `configs/haproxy.cfg`.
+/// as in `configs/haproxy.cfg`. Their REST API does not use TLS.
 pub fn start_haproxy(program: &Path, dir: &Path, nodes: &[Ipv4Addr], text: &str) -> Running {
     let mut text = text.to_owned();
     for (i, node) in nodes.iter().enumerate() {
@@ -64,6 +64,7 @@ pub fn start_haproxy(program: &Path, dir: &Path, nodes: &[Ipv4Addr], text: &str)
     }
     let socket = haproxy_socket(dir).display().to_string();
     let text = text
+        .replace("check-ssl verify none ", "")
         .replace("check port 8008", &format!("check port {REST_PORT}"))
         .replace("bind *:", &format!("bind {}:", frontend_ip(nodes[0])))
         .replace("/run/haproxy/admin.sock", &socket);

@@ -16,13 +16,13 @@ const MOVE_S: u64 = FAILOVER_S + 10;
 /// One on each node's machine; they end with this.
 fn start(program: &Path, testbed: &Testbed) -> Vec<Running> {
     let shipped = include_str!("../../../../configs/keepalived.conf");
-    assert!(shipped.contains("http://127.0.0.1:8008/primary") && shipped.contains("10.0.0.100/24"));
+    assert!(shipped.contains("https://127.0.0.1:8008/primary") && shipped.contains("10.0.0.100/24"));
     (0..NODES)
         .map(|i| {
             let node = &testbed.cluster.nodes[i];
             let text = shipped
                 .replace(
-                    "http://127.0.0.1:8008",
+                    "https://127.0.0.1:8008",
                     &format!("http://{}:{REST_PORT}", node.ip),
                 )
                 .replace("10.0.0.100/24", &format!("{ADDRESS}/24"));
