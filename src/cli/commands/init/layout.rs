@@ -61,6 +61,28 @@ impl Layout {
             > 1
     }
 
+    /// A warning for each site without which these nodes have no majority, or no data.
+    pub(super) fn warnings(&self, nodes: &[Member]) -> Vec<String> {
+        let sites: BTreeSet<_> = nodes.iter().filter_map(|node| self.site_of(node)).collect();
+        let warning = |site: &str| {
+            let others = || nodes.iter().filter(|node| self.site_of(node) != Some(site));
+            let (part, hint) = if others().all(|node| self.is_witness(node)) {
+                ("all nodes with data", "add a node with data at another site")
+            } else if 2 * others().count() <= nodes.len() {
+                (
+                    "half of the votes or more",
+                    "use three sites, each with less than half of the nodes; a witness is enough at one",
+                )
+            } else {
+                return None;
+            };
+            Some(format!(
+                "warning: the cluster cannot survive the loss of site {site}, which has {part}. Hint: {hint}"
+            ))
+        };
+        sites.into_iter().filter_map(warning).collect()
+    }
+
     /// Sets the site in a node file in block style, and removes the sections that a witness does not have, with their comments.
     pub(super) fn apply(&self, node: &Member, text: &str) -> String {
         const WITH_DATA: [&str; 7] = [
@@ -106,5 +128,37 @@ fn parse_site(text: &str) -> Result<(String, Vec<String>), Failure> {
         _ => Err(Failure::permanent(
             "expected a site and the names of its nodes, such as dc1=a1,a2",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_that_the_cluster_cannot_lose_causes_a_warning() {
+        for (sites, count) in [
+            ("a=a1,a2 b=b1,b2 c=w", 0),
+            ("a=a1 b=b1 c=c1", 0),
+            ("a=a1,a2 b=b1", 1),
+            ("a=a1,a2 b=b1,b2", 2),
+            ("a=a1 b=w c=x", 1),
+        ] {
+            let layout = Layout {
+                site: sites.split(' ').map(|site| parse_site(site).unwrap()).collect(),
+                witness: vec!["w".to_owned(), "x".to_owned()],
+            };
+            let member = |name: &String| Member {
+                name: name.clone(),
+                host: name.clone(),
+            };
+            let nodes: Vec<_> = layout
+                .site
+                .iter()
+                .flat_map(|(_, names)| names)
+                .map(member)
+                .collect();
+            assert_eq!(layout.warnings(&nodes).len(), count, "{sites}");
+        }
     }
 }

@@ -254,6 +254,11 @@ impl Init {
                 "all nodes are witnesses. Hint: at least one must run PostgreSQL"
             ));
         }
+        if known.is_empty() && template.is_none() {
+            for warning in self.layout.warnings(&wanted) {
+                console.note(&warning);
+            }
+        }
         let mut secrets = Secrets::new();
         if let Some(file) = &self.new.passphrase_file {
             let passphrase = secrets.passphrase.insert(console.read(file)?.trim().to_owned());
