@@ -111,15 +111,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     check_spare(view)?;
     check_votes(view, &remaining)?;
     check_installations(view, &remaining)?;
-    let lowered = view
-        .holding()
-        .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
-    if let Some(limit) = lowered.filter(|_| standbys(state).next().is_some()) {
-        return Err(refusal!(
-            "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch \
-             restart {primary}`"
-        ));
-    }
+    check_limits(view, primary)?;
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
@@ -218,7 +210,9 @@ fn interruption(restart: &RollingRestart, state: &State) -> Option<String> {
 fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     let view = evidence.view;
     let state = evidence.view.state;
-    if let Err(why) = check_installations(view, &restart.remaining) {
+    if let Err(why) =
+        check_installations(view, &restart.remaining).and_then(|()| check_limits(view, &restart.primary))
+    {
         return Ok(expire(&restart, &why.message));
     }
     all_healthy(&restart, evidence)?;
@@ -293,6 +287,20 @@ fn check_installations(view: &View<'_>, members: &[MemberName]) -> Result<(), Re
     failed.map_or(Ok(()), |(name, why)| {
         Err(refusal!("PostgreSQL on {name} could not be started again: {why}"))
     })
+}
+
+/// Checks that the primary does not wait for a restart to lower a limit: no standby could use that value before it.
+fn check_limits(view: &View<'_>, primary: &MemberName) -> Result<(), Refusal> {
+    let lowered = view
+        .holding()
+        .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
+    match lowered.filter(|_| standbys(view.state).next().is_some()) {
+        Some(limit) => Err(refusal!(
+            "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch \
+             restart {primary}`"
+        )),
+        None => Ok(()),
+    }
 }
 
 fn is_outdated(view: &View<'_>, name: &MemberName) -> Result<bool, Waiting> {
