@@ -20,6 +20,8 @@ const WRITE_MS: u64 = 1_500;
 const CONNECT_MS: u64 = 3_000;
 /// The pause between two connections if the server logs each, ms. It is not used in the first minute of a failure.
 const LOGGED_MS: u64 = 30_000;
+/// The number of consecutive logged attempts from which that pause applies. A server that is stopping or briefly full logs fewer.
+const LOGGED_AFTER: u32 = 3;
 const RECENT_MS: u64 = 60_000;
 /// A synced write of one page that takes longer is slow, ms.
 const SLOW_WRITE_MS: u64 = 400;
@@ -113,7 +115,8 @@ pub(super) struct SelfTester {
     /// The last step, and the first one after a stall.
     stepped_at: Moment,
     resumed_at: Moment,
-    is_logged: bool,
+    /// The number of consecutive logins that the server has logged.
+    logged: u32,
     /// The results as of the last step.
     pub(super) results: SelfTests,
 }
@@ -128,7 +131,7 @@ impl SelfTester {
             xmax: (None, now),
             stepped_at: now,
             resumed_at: now,
-            is_logged: false,
+            logged: 0,
             results: SelfTests::default(),
         }
     }
@@ -146,7 +149,10 @@ impl SelfTester {
             return;
         };
         if matches!(check, Check::Login(_)) {
-            self.is_logged = matches!(result, CheckResult::Logged | CheckResult::Error(_));
+            let is_logged = matches!(result, CheckResult::Logged | CheckResult::Error(_));
+            // The first attempt on a postmaster begins a new count.
+            let before = if attempts.has_ended { self.logged } else { 0 };
+            self.logged = if is_logged { before.saturating_add(1) } else { 0 };
         }
         let is_slow = check.dir().is_some() && now.since(begun) > SLOW_WRITE_MS;
         let has_failed = matches!(result, CheckResult::NoAnswer(_) | CheckResult::Error(_));
@@ -217,11 +223,15 @@ impl SelfTester {
             .chain(&self.results.problems)
             .any(|problem| problem.test == Test::Login && problem.for_ms < RECENT_MS);
         let has_bad_link = self.results.failure(&[Test::ReplicationLink], 0).is_some();
-        let usual_ms = if self.is_logged { LOGGED_MS } else { CONNECT_MS };
+        let usual_ms = if self.logged >= LOGGED_AFTER {
+            LOGGED_MS
+        } else {
+            CONNECT_MS
+        };
         let mut due = Vec::new();
         for (check, attempts) in &mut self.checks {
             let pause_ms = match check {
-                Check::Login(_) if is_in_doubt => CONNECT_MS,
+                Check::Login(_) if is_in_doubt || !attempts.has_ended => CONNECT_MS,
                 Check::Connect(..) | Check::Transfer(..) if !attempts.has_ended => 0,
                 Check::Connect(..) if stall.is_newly_starved(now) || has_bad_link => SHORT_MS,
                 Check::Transfer(..) if attempts.failed_since.is_some() => SHORT_MS,

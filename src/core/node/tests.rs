@@ -414,6 +414,7 @@ impl Fixture {
                     let result = match result.as_str() {
                         "hangs" => None,
                         "passes" => Some(CheckResult::Passed),
+                        "refused" => Some(CheckResult::Logged),
                         "overloaded" => Some(CheckResult::Overloaded("overloaded".to_owned())),
                         "no-answer" => Some(CheckResult::NoAnswer("no answer".to_owned())),
                         error => Some(CheckResult::Error(error.to_owned())),
