@@ -3,7 +3,7 @@
 //! A node that has never had a response on a port may have no access to it, and reports nothing. The first response is therefore recorded
 //! in a file, so that a restart during an outage does not hide it.
 
-use super::{Input, PAUSE_MS};
+use super::Input;
 use crate::node::periodic::{Change, Check};
 use futures_util::future::{join_all, select_ok};
 use matriarch_base::{clock, durable};
@@ -25,6 +25,8 @@ const FILE: &str = "vip-reached";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection without a response is repeated at these times within that timeout, so that packet loss does not fail an attempt, ms.
 const REPEATS_MS: [u64; 4] = [0, 200, 400, 600];
+/// The pause between two attempts, ms.
+const PAUSE_MS: u64 = 1_000;
 /// The pause after a failure that is not confirmed yet, ms.
 const CONFIRM_MS: u64 = 100;
 /// The interval of testing the clients' ports, ms. Servers count and may log those connections, so usually the REST API's port stands in.
