@@ -224,6 +224,17 @@ async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
             explained.is_some_and(|(_, text)| text.contains("it still commits"))
         })
         .await;
+    // A transaction that is rolled back needs no flush either, and is no reason to stay.
+    let (client, connection) = server
+        .client_config()
+        .connect(tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    tokio::spawn(async move {
+        const ROLLBACK: &str = "BEGIN; SELECT pg_current_xact_id(), pg_sleep(0.3); ROLLBACK";
+        while client.batch_execute(ROLLBACK).await.is_ok() {}
+    });
     cluster.await_primary(RETURN_S, |node| node != primary).await;
 }
 

@@ -110,8 +110,8 @@ pub(super) struct SelfTester {
     failed_at: BTreeMap<Test, Moment>,
     /// The end of the flushed WAL, and when it last advanced.
     flushed: (Option<Lsn>, Moment),
-    /// The same for [`Probe::xmax`](crate::postgres::Probe::xmax).
-    xmax: (Option<i64>, Moment),
+    /// The same for [`Probe::committed`](crate::postgres::Probe::committed).
+    committed: (Option<i64>, Moment),
     /// The last step, and the first one after a stall.
     stepped_at: Moment,
     resumed_at: Moment,
@@ -128,7 +128,7 @@ impl SelfTester {
             checks: BTreeMap::new(),
             failed_at: tests.map(|test| (test, now)).collect(),
             flushed: (None, now),
-            xmax: (None, now),
+            committed: (None, now),
             stepped_at: now,
             resumed_at: now,
             logged: 0,
@@ -197,9 +197,9 @@ impl SelfTester {
         if flushed.is_some() && flushed != self.flushed.0 {
             self.flushed = (flushed, now);
         }
-        let xmax = observed.probe().and_then(|probe| probe.xmax);
-        if xmax.is_some() && xmax != self.xmax.0 {
-            self.xmax = (xmax, now);
+        let committed = observed.probe().and_then(|probe| probe.committed);
+        if committed.is_some() && committed != self.committed.0 {
+            self.committed = (committed, now);
         }
         let wanted = self.wanted(observed, tablespaces, stall);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
@@ -360,8 +360,8 @@ impl SelfTester {
         self.failed_at
             .retain(|test, at| now.since(*at) < test.limit_ms(&observed.settings));
         // With `synchronous_commit = off`, commits are acknowledged until the WAL buffers are full.
-        let commits_unflushed = self.xmax.1.since(self.flushed.1) > FAILED_MS / 2
-            && now.since(self.xmax.1) < Test::DataDisk.limit_ms(&observed.settings);
+        let commits_unflushed = self.committed.1.since(self.flushed.1) > FAILED_MS / 2
+            && now.since(self.committed.1) < Test::DataDisk.limit_ms(&observed.settings);
         SelfTests {
             still_commits: (now.since(self.flushed.1) < FAILED_MS || commits_unflushed)
                 && problems.iter().any(|problem| problem.test == Test::DataDisk),

@@ -22,8 +22,8 @@ pub struct Probe {
     pub replay_paused: bool,
     /// Standby: replay waits for a query that conflicts with it.
     pub replay_conflict: bool,
-    /// Primary: the `xmax` of a snapshot, which advances when a transaction that has written ends.
-    pub xmax: Option<i64>,
+    /// Primary: a transaction ID that advances when a transaction that has written commits, but not when one is rolled back.
+    pub committed: Option<i64>,
     /// Standby: replay waits for more WAL.
     pub awaits_wal: bool,
     /// Standby: the status of its WAL receiver, if one runs.

@@ -266,6 +266,8 @@ pub(crate) struct OpenConnection {
     statement: Option<Statement>,
     /// The settings that only a reload changes, with the time when the server loaded its configuration.
     loaded: Option<(String, Loaded)>,
+    /// [`Probe::committed`] of the last probe.
+    committed: Option<i64>,
 }
 
 impl OpenConnection {
@@ -275,6 +277,7 @@ impl OpenConnection {
             is_spare,
             statement: None,
             loaded: None,
+            committed: None,
         }
     }
 
@@ -290,7 +293,7 @@ impl OpenConnection {
             Some(statement) => statement,
             None => self.client.prepare(probe::SQL).await?,
         };
-        let row = self.client.query_one(&statement, &[]).await?;
+        let row = self.client.query_one(&statement, &[&self.committed]).await?;
         self.statement = Some(statement);
         let at: String = row.try_get("loaded")?;
         let loaded = match self.loaded.take().filter(|(of, _)| *of == at) {
@@ -298,7 +301,7 @@ impl OpenConnection {
             None => probe::loaded(&self.client.query_one(probe::LOADED, &[]).await?)?,
         };
         self.loaded = Some((at, loaded.clone()));
-        probe::read(&row, loaded)
+        probe::read(&row, loaded).inspect(|probe| self.committed = probe.committed)
     }
 
     /// The answer to a query for one text.

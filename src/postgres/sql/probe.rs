@@ -10,6 +10,8 @@ use tokio_postgres::Row;
 /// receiver knows its timeline only as of its last restart point.
 ///
 /// It calls the functions behind `pg_stat_replication` and `pg_replication_slots`, because those views wait for locks on shared catalogs.
+///
+/// `$1` is the previous [`Probe::committed`] of this connection. Only the status of later transactions is read, which is in memory.
 pub(crate) const SQL: &str = "
 SELECT s.standby,
   CASE WHEN s.standby
@@ -18,7 +20,9 @@ SELECT s.standby,
     ELSE ('x' || substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::bigint
   END AS timeline,
   CASE WHEN NOT s.standby THEN pg_catalog.pg_current_wal_flush_lsn() END::text AS location,
-  CASE WHEN NOT s.standby THEN pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) END::text::bigint AS xmax,
+  CASE WHEN NOT s.standby THEN coalesce((SELECT xid + 1
+    FROM (SELECT pg_catalog.generate_series(s.next_xid - 1, greatest(coalesce($1::bigint, s.next_xid), s.next_xid - 1000), -1) AS xid) ended
+    WHERE pg_catalog.pg_xact_status(xid::text::xid8) = 'committed' LIMIT 1), $1, s.next_xid) END AS committed,
   CASE WHEN s.standby THEN pg_catalog.pg_last_wal_receive_lsn() END::text AS received,
   CASE WHEN s.standby THEN pg_catalog.pg_last_wal_replay_lsn() END::text AS replayed,
   CASE WHEN s.standby THEN to_char(pg_catalog.pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC',
@@ -49,7 +53,8 @@ SELECT s.standby,
   pg_catalog.current_setting('full_page_writes')::boolean AS full_pages,
   pg_catalog.pg_conf_load_time()::text AS loaded,
   (extract(epoch FROM pg_catalog.pg_conf_load_time()) * 1000000)::bigint AS loaded_us
-FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby OFFSET 0) s
+FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby,
+  pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint AS next_xid OFFSET 0) s
 LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true
 LEFT JOIN LATERAL (SELECT wait_event_type, wait_event FROM pg_catalog.pg_stat_get_activity(NULL)
   WHERE s.standby AND backend_type = 'startup' LIMIT 1) w ON true";
@@ -103,7 +108,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
             .and_then(|number| u32::try_from(number).ok())
             .map(Timeline),
         location: lsn("location")?,
-        xmax: number("xmax")?,
+        committed: number("committed")?,
         received: lsn("received")?,
         replayed: lsn("replayed")?,
         replayed_timestamp: row.try_get("replayed_timestamp")?,
