@@ -107,7 +107,7 @@ codes! {
     RaftLinkDown "raft-link-down" Failover Warning "check the firewalls and the network between these members";
     PostgresDown "postgres-down" Failover Warning "check the member's log";
     NotPromotable "not-promotable" Failover Warning "run `matriarch explain`";
-    CannotStart "cannot-start" Failover Critical "repair the installation or the configuration there, and do not stop that server before";
+    CannotStart "cannot-start" Failover Critical "repair the installation or the configuration there before you stop that server";
     CannotArchive "cannot-archive" Failover Warning "configure archiving in the same way on all members, and not with ALTER SYSTEM";
     LibraryMissing "library-missing" Failover Warning "install the extension's package there, or drop the extension";
     NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";
@@ -131,7 +131,7 @@ codes! {
     ReplicationLag "replication-lag" Durability Warning "check the network, the standby's disk, and queries that delay replay";
     ReplayPaused "replay-paused" Durability Warning "run SELECT pg_wal_replay_resume() there";
     ArchiveFailing "archive-failing" Durability Critical "check archive_command and the primary's PostgreSQL log";
-    ArchivingCeased "archiving-ceased" Durability Critical "configure archiving on all members, and take a base backup; if you want no archive, set archive_mode to off with `matriarch edit-config`";
+    ArchivingCeased "archiving-ceased" Durability Critical "configure archiving on all members, and take a base backup; if you want no archive, set archive_mode to off in the node files, or with `matriarch edit-config` if they do not set it";
     ArchiveIncomplete "archive-incomplete" Durability Critical "check the archive, and take a base backup";
     RepositoryUnusable "repository-unusable" Durability Warning "check backup.repository and its storage";
     BackupSuspended "backup-suspended" Durability Critical "run `matriarch backup resume` once the original cluster is gone, or set another backup.stanza";
