@@ -4,8 +4,9 @@
 use crate::cluster::{MemberName, Moment, Report, VipFailure};
 use std::collections::BTreeSet;
 
-/// A port is unreachable if attempts that began this far apart have failed, and all between them, ms. A link is renegotiated sooner.
-const CONFIRMED_MS: u64 = 3_000;
+/// A port is unreachable if attempts that began this far apart have failed, and all between them, ms. An attempt repeats its
+/// connection for 600 ms, so the failure has lasted for 3 s. A link is renegotiated sooner.
+const CONFIRMED_MS: u64 = 2_400;
 
 /// One attempt to connect to the virtual IP.
 #[derive(Debug)]

@@ -27,8 +27,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const REPEATS_MS: [u64; 4] = [0, 200, 400, 600];
 /// The pause between two attempts, ms.
 const PAUSE_MS: u64 = 1_000;
-/// The pause after a failure that is not confirmed yet, ms.
-const CONFIRM_MS: u64 = 100;
+/// The pause after a failure that is not confirmed yet, ms. With this value, the third attempt confirms it.
+const CONFIRM_MS: u64 = 200;
 /// The interval of testing the clients' ports, ms. Servers count and may log those connections, so usually the REST API's port stands in.
 const CLIENTS_MS: u64 = 10_000;
 
