@@ -4,6 +4,7 @@
 //! builds up. [`command::Command`] enters the log. [`report::Report`] is sent beside the log and never replicated.
 //! All are encoded with named fields; [`envelope`] says how they may change.
 
+mod activity;
 pub mod apply;
 mod apply_check;
 mod apply_switchover;
@@ -39,6 +40,7 @@ pub mod wal;
 pub mod wal_check;
 
 pub use crate::{permanent, refusal, transient};
+pub use activity::Activity;
 pub use archive::{ArchiveReport, WalFile};
 pub use backup::{
     Backup, BackupRecord, BackupRequest, RESTORE_RULE, RecoveryTarget, Replaced, RepositoryStatus, Restore,
@@ -57,7 +59,7 @@ pub use local_observations::{
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
     ArchiverStatus, Archiving, Collations, Installation, Measurements, Monitoring, PgbouncerStatus,
-    ServerMeasurements, SetAside, Usage, VipFailure,
+    ServerMeasurements, SetAside, UnmanagedParameters, Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

@@ -218,7 +218,7 @@ pub struct ServerMeasurements {
     /// `None` from version 0.9.0.
     pub archiving: Option<Archiving>,
     /// `None` from version 0.9.0.
-    pub parameters: Option<crate::config::UnmanagedParameters>,
+    pub parameters: Option<UnmanagedParameters>,
     /// Slots whose WAL was removed.
     pub lost_slots: Vec<String>,
     /// The inactive slot that retains the most WAL, with the bytes.
@@ -237,6 +237,17 @@ pub struct ServerMeasurements {
     pub configuration_error: Option<String>,
     /// Keys of the dynamic configuration that have another value here, each with the place of that value; a few at most.
     pub overridden: Vec<String>,
+}
+
+/// The parameters of one member that are set outside the node file and the dynamic configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnmanagedParameters {
+    /// Set by `ALTER SYSTEM`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub altered: BTreeMap<String, String>,
+    /// Set in the files that `postgresql.conf` includes; `None` if the node file or the dynamic configuration overrides it.
+    pub included: BTreeMap<String, Option<String>>,
 }
 
 /// The state of the WAL archiver.

@@ -108,7 +108,6 @@ pub use settings::{mistyped, settings};
 pub use template::NodeTemplate;
 pub use units::join as host_port;
 pub use units::{address, boolean};
-pub use unmanaged::UnmanagedParameters;
 pub use watchdog::{Watchdog, WatchdogMode};
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The parameters that are set outside the node file and the dynamic configuration, and can therefore differ between members unnoticed.
 
 use super::redaction::shown_parameter;
-use serde::{Deserialize, Serialize};
+use crate::cluster::UnmanagedParameters;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,17 +20,6 @@ const LOCAL_PREFIXES: [&str; 9] = [
 const LOCAL_SUFFIXES: [&str; 4] = ["_dir", "_directory", "_file", "_filename"];
 /// Begins the digest that replaces a value which may hold a secret.
 const DIGEST: char = '#';
-
-/// One member's values, by the place that sets them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct UnmanagedParameters {
-    /// Set by `ALTER SYSTEM`.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub altered: BTreeMap<String, String>,
-    /// Set in the files that `postgresql.conf` includes; `None` if the node file or the dynamic configuration overrides it.
-    pub included: BTreeMap<String, Option<String>>,
-}
 
 impl UnmanagedParameters {
     /// Selects the values to compare. `managed` has those of the node file and the dynamic configuration.

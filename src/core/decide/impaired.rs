@@ -17,8 +17,9 @@ use super::fence;
 use super::rules::{Verdict, propose};
 use super::switchover;
 use super::view::{View, last_lsn};
-use crate::cluster::{Act, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnderWay, Test, refusal};
-use crate::procedure::overlap::{Activity, admit};
+use crate::cluster::{
+    Act, Activity, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnderWay, Test, refusal,
+};
 
 /// How long a failover waits for a primary that shows no problem to stop by itself, milliseconds.
 const STEP_DOWN_MS: u64 = 15_000;
@@ -61,7 +62,10 @@ fn replace_unusable(view: &View<'_>) -> Option<Verdict> {
         .first_key_value()?;
     let is_enabled = view.settings.primary_hang_timeout_ms > 0 && !view.state.pause.is_on();
     (is_enabled && primary.serves && view.state.switchover.is_none()).then_some(())?;
-    admit(view.state, Activity::Switchover, None).ok()?;
+    let mut running = view.state.running();
+    running
+        .all(|it| Activity::Switchover.may_overlap(Activity::of(&it.work)))
+        .then_some(())?;
     check_cooldown(view).ok()?;
     let to = candidates(view).into_iter().find_map(|candidate| {
         defects::has_usable_databases(&view.fresh(&candidate.name)?.report).then_some(())?;

@@ -7,9 +7,10 @@ use crate::node::periodic::{Change, Check};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{
-    Archiving, Failure, Measurements, Moment, ServerMeasurements, transient, waits_for_standbys,
+    Archiving, Failure, Measurements, Moment, ServerMeasurements, UnmanagedParameters, transient,
+    waits_for_standbys,
 };
-use matriarch_core::config::{Config, PostgresConfig, UnmanagedParameters, overridden_settings};
+use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
 use matriarch_postgres::{self as postgres, ConfigurationFiles, Probe};
 use std::collections::BTreeMap;
 use std::sync::Arc;
