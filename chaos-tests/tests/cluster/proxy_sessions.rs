@@ -113,7 +113,14 @@ async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clien
         listening(&cluster).await;
         let before = primary.sql(OWN).await.unwrap();
         primary.sql("SELECT pg_sleep(2)").await.unwrap();
-        assert_eq!(primary.sql(OWN).await.unwrap(), before);
+        // Each proxy keeps one connection. The test of its login has the same name, and is brief.
+        let after = primary.sql(OWN).await.unwrap();
+        let is_kept = |pid: &&str| before.split(' ').any(|earlier| earlier == *pid);
+        assert_eq!(
+            after.split(' ').filter(is_kept).count(),
+            3,
+            "{before} became {after}"
+        );
         primary.sql("ALTER ROLE postgres RESET ALL").await.unwrap();
     }
     // The default role cannot read pg_authid, which logins need.
