@@ -273,7 +273,7 @@ impl<'a> ActiveImpairment<'a> {
                 let session = connect(address, &mut active.tasks)
                     .await
                     .map_err(|why| why.to_string())?;
-                let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=64 conv=fsync status=none; rm pgsql_tmp.busy'";
+                let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=128 conv=fsync status=none; rm pgsql_tmp.busy'";
                 active
                     .tasks
                     .spawn(async move { drop(session.batch_execute(sql).await) });
@@ -322,9 +322,13 @@ impl<'a> ActiveImpairment<'a> {
         match self.impairment {
             Impairment::FreezeDisk => each(&|node| testbed.disk(node)?.set_frozen(is_on)),
             Impairment::LimitDisk | Impairment::SaturateDisk => each(&|node| {
+                // During a large sync, the kernel's throttle completes nothing for the time of about 20 requests. At 2 IOPS,
+                // that is a disk that hangs for `primary_hang_timeout`.
+                let is_busy = matches!(self.impairment, Impairment::SaturateDisk);
+                let iops = if is_busy { 4 } else { 2 };
                 testbed
                     .disk(node)?
-                    .limit_iops(&*testbed.freezer(node)?, is_on.then_some(2))
+                    .limit_iops(&*testbed.freezer(node)?, is_on.then_some(iops))
             }),
             Impairment::DownClientLink => each(&|node| testbed.network.set_client_link(node, !is_on)),
             Impairment::MuteClientLink => each(&|node| testbed.network.set_client_traffic(node, !is_on)),
