@@ -62,7 +62,7 @@ async fn side_copy(cluster: &TestCluster, node: usize, options: &[&str]) -> Stri
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_wal_shortens_the_window_whether_a_test_or_a_restore_finds_it() {
+async fn damaged_or_missing_wal_shortens_the_window_whether_a_test_or_a_restore_finds_it() {
     if !has_pgbackrest() {
         return;
     }
@@ -99,6 +99,19 @@ async fn damaged_wal_shortens_the_window_whether_a_test_or_a_restore_finds_it() 
     let output = run(&cluster, 0, 1, &["restore", "--to", &time, "--side-copy"]).await;
     assert!(output.contains(&format!("{name} is damaged")), "{output}");
     repair();
+    run(&cluster, 0, 0, &["backup", "verify"]).await;
+    await_healthy(&cluster, 0).await;
+    assert_eq!(window().await, Some(whole));
+
+    // A segment is removed from between two backups.
+    let path = archive(&cluster, &repository).await;
+    run(&cluster, 0, 0, &["backup", "now"]).await;
+    let aside = cluster.dir().join("segment");
+    std::fs::rename(&path, &aside).unwrap();
+    run(&cluster, 0, 0, &["backup", "verify"]).await;
+    let status = await_condition(&cluster, 0, 1, Code::RecoveryWindowShortened).await;
+    assert!(window().await > Some(whole), "{status}");
+    std::fs::rename(&aside, &path).unwrap();
     run(&cluster, 0, 0, &["backup", "verify"]).await;
     await_healthy(&cluster, 0).await;
     assert_eq!(window().await, Some(whole));
@@ -289,7 +302,7 @@ async fn two_repositories_survive_a_failover_and_the_outage_of_either() {
         &["edit-config", "--force", "-s", "backup_detached=null"],
     )
     .await;
-    await_healthy(&cluster, primary).await;
+    await_condition(&cluster, primary, 1, Code::RecoveryWindowShortened).await;
     assert_eq!(
         side_copy(&cluster, primary, &["--to", "latest", "--repo", "1"]).await,
         "1"

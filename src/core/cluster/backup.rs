@@ -401,6 +401,8 @@ pub struct RepositoryStatus {
     pub recoverable_from_ms: Option<u64>,
     /// The first WAL segment after the newest backup that should be in the archive and is not.
     pub gap: Option<String>,
+    /// A missing WAL segment because of which older backups do not lead to the present.
+    pub earlier_gap: Option<String>,
     /// `backup.interval`, milliseconds; 0 if there is no schedule.
     pub interval_ms: u64,
     /// `backup.test_interval`, milliseconds; 0 if there is no schedule.

@@ -139,6 +139,7 @@ codes! {
     RepositoryDetached "repository-detached" Durability Warning "when it is available again, run `matriarch edit-config -s backup_detached=null`";
     RepositorySpaceLow "repository-space-low" Durability Warning "add space, or lower the retention, and run `matriarch reload` and `matriarch backup expire`";
     BackupDamaged "backup-damaged" Durability Warning "check the repository's storage; the warning ends when these files have expired, or a restore test finds them repaired";
+    RecoveryWindowShortened "recovery-window-shortened" Durability Warning "if it was removed, put a copy back; the warning ends when the backups before it have expired";
     BackupSuspended "backup-suspended" Durability Critical "run `matriarch backup resume` once the original cluster is gone, or set another backup.stanza";
     BackupFailed "backup-failed" Durability Warning "correct the cause, and run `matriarch backup now`";
     BackupMissing "backup-missing" Durability Warning "run `matriarch backup now`";

@@ -184,6 +184,16 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
             ),
         );
     }
+    if let Some((segment, from_ms)) = status.earlier_gap.as_ref().zip(status.recoverable_from_ms) {
+        add(
+            Code::RecoveryWindowShortened,
+            format!(
+                "WAL segment {segment} is missing from the archive, so some times before {} cannot be recovered, although \
+                 older backups are kept",
+                utc(from_ms)
+            ),
+        );
+    }
     if let Some(ProcedureOutcome::Failed(why) | ProcedureOutcome::Unverified(why)) = last {
         add(Code::BackupFailed, why.clone());
     }

@@ -30,8 +30,9 @@ pub(super) struct Survey {
     error: Option<Failure>,
     /// Consecutive readings with similar input that have failed or left something undecided.
     retries: u32,
-    /// The missing segment of the last reading. WAL is archived out of order after a failover, so a gap counts when it is seen twice.
-    gap: Option<String>,
+    /// The missing segments of the last reading, after and before the newest backup. WAL is archived out of order after a failover, and
+    /// can expire during a reading, so a gap counts when it is seen twice.
+    gaps: [Option<String>; 2],
     /// The reason of the last request, how often it was repeated, and when it may be repeated again.
     requested: Option<(&'static str, u32, Moment)>,
     /// Whether the last restore test had failed.
@@ -170,10 +171,13 @@ impl Survey {
             Some(WalFile::Segment(of, Lsn(at))) if of == timeline => Lsn(at + catalog.segment),
             _ => Lsn(0),
         };
-        let current_gap = catalog.gap(archived.max(catalog.end()));
-        let gap = std::mem::replace(&mut self.gap, current_gap.clone())
-            .filter(|before| Some(before) == current_gap.as_ref());
-        self.is_pending = current_gap.is_some();
+        let gaps = [
+            catalog.gap(archived.max(catalog.end())),
+            catalog.earlier_gap(input.state.first),
+        ];
+        let before = std::mem::replace(&mut self.gaps, gaps.clone());
+        self.is_pending = gaps[0].is_some() || (gaps[1].is_some() && gaps != before);
+        let [gap, earlier_gap] = gaps.map(|gap| Some(gap).filter(|gap| before.contains(gap)).flatten());
         if input.report.serves {
             let newest = catalog
                 .backups
@@ -209,6 +213,7 @@ impl Survey {
                 .map(|backup| (backup.label.clone(), backup.stop_ms)),
             recoverable_from_ms: catalog.window().map(|backup| backup.stop_ms),
             gap,
+            earlier_gap,
             ..unread
         })
     }

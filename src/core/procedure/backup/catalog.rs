@@ -194,14 +194,18 @@ impl Catalog {
         }
     }
 
-    /// The backups from which recovery can follow the timeline, oldest first.
-    pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
+    /// The intact backups that were taken in this history, oldest first.
+    fn in_history(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
         self.backups.iter().filter(|backup| {
             let is_ancestor = |(of, end): &(Timeline, Lsn)| *of == backup.timeline && backup.wal.end <= *end;
-            (backup.timeline == self.timeline || self.ancestors.iter().any(is_ancestor))
-                && !backup.is_damaged
-                && self.reach(backup.wal.start) >= backup.wal.end
+            (backup.timeline == self.timeline || self.ancestors.iter().any(is_ancestor)) && !backup.is_damaged
         })
+    }
+
+    /// The backups from which recovery can follow the timeline, oldest first.
+    pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
+        self.in_history()
+            .filter(|backup| self.reach(backup.wal.start) >= backup.wal.end)
     }
 
     /// Whether a segment is missing between this backup and the end of the archive.
@@ -213,6 +217,22 @@ impl Catalog {
     pub fn window(&self) -> Option<&BackupInfo> {
         let reach = self.reach(self.usable().next_back()?.wal.start);
         self.usable().find(|backup| self.reach(backup.wal.start) == reach)
+    }
+
+    /// The newest missing segment that separates a backup from the [`window`](Self::window). `first` is the timeline on which this cluster
+    /// was created.
+    ///
+    /// Two kinds of gaps are intended: another tool's retention may keep backups without the WAL between them, and a cluster that was created
+    /// from the repository archives nothing until it is confirmed. Damaged segments are reported as such.
+    pub fn earlier_gap(&self, first: Option<Timeline>) -> Option<String> {
+        let start = self.floor(self.window()?.wal.start);
+        let own = self.in_history().filter(|backup| backup.tablespaces.is_some());
+        own.rev().find_map(|backup| {
+            let reach = self.reach(backup.wal.start);
+            let precedes_cluster = Some(backup.timeline) < first && Some(self.owner(reach).0) >= first;
+            Some(self.segment_name(reach))
+                .filter(|name| reach < start && !precedes_cluster && !self.damaged.contains(name))
+        })
     }
 
     /// The first missing file between the newest usable backup and `archived`, up to which the archive should be complete.

@@ -71,7 +71,25 @@ fn a_backup_that_is_dated_before_its_predecessor_is_not_chosen_for_a_time() {
 }
 
 #[test]
-fn only_a_gap_after_the_newest_backup_is_reported() {
+fn a_gap_that_separates_an_older_backup_is_reported_unless_it_is_intended() {
+    let first = Some(Timeline(1));
+    assert_eq!(catalog(0).earlier_gap(first), None);
+    assert_eq!(catalog(7).earlier_gap(first), None);
+    for missing in 1..=3 {
+        let name = format!("00000001000000000000000{missing}");
+        assert_eq!(catalog(missing).earlier_gap(first), Some(name));
+    }
+    let mut foreign = catalog(2);
+    foreign.backups[0].tablespaces = None;
+    assert_eq!(foreign.earlier_gap(first), None);
+    let mut created = catalog(5);
+    created.backups.push(backup("cI", 2, 7));
+    assert!(created.earlier_gap(first).is_some());
+    assert_eq!(created.earlier_gap(Some(Timeline(2))), None);
+}
+
+#[test]
+fn a_gap_after_the_newest_backup_is_reported() {
     let gap = |missing, archived| catalog(missing).gap(Lsn(archived * SEGMENT));
     assert_eq!(gap(2, 9), None);
     assert_eq!(gap(7, 9).as_deref(), Some("000000020000000000000007"));
