@@ -188,8 +188,13 @@ fn all_code(dir: &Path) -> String {
 #[test]
 fn the_tests_that_the_guarantees_name_exist() {
     let code = all_code(&root());
-    for page in ["docs/guarantees.md", "SECURITY.md"] {
+    for page in ["chaos-tests/README.md", "SECURITY.md"] {
         let text = std::fs::read_to_string(root().join(page)).expect("the page");
+        // The other sections of the README abbreviate names.
+        let text = match text.split_once("## Tests of the documented guarantees") {
+            Some((_, rest)) => rest.split("\n## ").next().unwrap_or_default(),
+            None => text.as_str(),
+        };
         let quoted = text.split('`').skip(1).step_by(2);
         let names: Vec<&str> = quoted.filter_map(|name| Some(name.split_once("::")?.1)).collect();
         let missing = names
