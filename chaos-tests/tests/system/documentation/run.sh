@@ -3,7 +3,7 @@
 # Usage: run.sh MATRIARCH_BINARY POSTGRES_BIN_DIR
 # Fails if a block of the files in COVERED is neither run nor listed as not runnable. To cover another guide, add it there.
 set -euo pipefail
-COVERED=(install.md runbook.md)
+COVERED=(tutorial.md runbook.md how-to/{install,restart-and-update,renew-certificates,add-or-remove-a-node,change-an-address}.md)
 
 if [ $$ -ne 1 ]; then
   # Every process, mount and network device ends with this PID namespace.
@@ -60,9 +60,9 @@ run_init() {
 
 install_matriarch() {
   boot "$1"
-  run "$1" 'install.md|0. Prerequisites|1'
-  run "$1" 'install.md|1. Install the binary|2'
-  run "$1" 'install.md|2. Install the systemd unit|1'
+  run "$1" 'how-to/install.md|0. Prerequisites|1'
+  run "$1" 'how-to/install.md|1. Install the binary|2'
+  run "$1" 'how-to/install.md|2. Install the systemd unit|1'
 }
 
 sql() { on $N1 "psql -XAt 'host=10.0.0.100 user=app connect_timeout=3' -c \"$1\""; }
@@ -82,30 +82,32 @@ check() {
   rows=$((rows + 1))
 }
 
-block 'install.md|0. Prerequisites|2' >/dev/null     # assumes an existing firewall
-block 'install.md|1. Install the binary|1' >/dev/null # the binary is given
-block 'runbook.md|Audit log|1' >/dev/null             # output, not commands
+block 'tutorial.md|1. Install the package|1' >/dev/null # the binary is given
+block 'tutorial.md|1. Install the package|2' >/dev/null # the binary is given
+block 'tutorial.md|2. Create the cluster|1' >/dev/null  # run with more options, from the installation guide
+block 'how-to/install.md|1. Install the binary|1' >/dev/null # the binary is given
 block 'runbook.md|A logical slot was created without the failover option|1' >/dev/null # has placeholders; needs PostgreSQL 17
 
 for machine in $N1 $N2 $N3; do install_matriarch $machine; done
-run_init 'install.md|3. Generate node files, certificates and passwords|1'
-run $N1 'install.md|3. Generate node files, certificates and passwords|2'
-run $N1 'install.md|4. Start the cluster|1'
+run_init 'how-to/install.md|3. Generate node files, certificates and passwords|1'
+run $N1 'how-to/install.md|3. Generate node files, certificates and passwords|2'
+run $N1 'how-to/install.md|4. Start the cluster|1'
 await "a healthy cluster" on $N1 'matriarch status'
-run $N2 'install.md|4. Start the cluster|2'
-run "$(primary)" 'install.md|5. Connect clients|1'
+run $N2 'how-to/install.md|4. Start the cluster|2'
+run $N2 'tutorial.md|2. Create the cluster|2'
+run "$(primary)" 'tutorial.md|3. Connect a client|1'
 for machine in $N1 $N2 $N3; do await "the database" on $machine 'sudo -u postgres psql -c "" app'; done
-run $N2 'install.md|5. Connect clients|2' 'CREATE TABLE t (id int)'
-run $N2 'install.md|5. Connect clients|3' '\conninfo'
+run $N2 'tutorial.md|3. Connect a client|2' 'CREATE TABLE t (id int)'
+run $N2 'how-to/install.md|5. Test the installation|1' '\conninfo'
 on $N2 "psql -c '' 'host=db.example.com hostaddr=10.0.0.100 user=app sslmode=verify-full sslrootcert=/etc/matriarch/ca.crt'"
 # shellcheck disable=SC2016
 on $N1 'grep -x "CapPrm:.0*" "/proc/$(pgrep -x matriarch-proxy)/status"' || fail "the proxy has capabilities"
-run "$(primary)" 'install.md|6. Test failover|1'
+run "$(primary)" 'how-to/install.md|5. Test the installation|2'
 check
-run "$(primary)" 'install.md|6. Test failover|2'
+run "$(primary)" 'tutorial.md|4. Cause a failover|1'
 await "the failover" reports $N1 explain 'epoch 2'
 check
-run $N1 'install.md|6. Test failover|3'
+run $N1 'tutorial.md|4. Cause a failover|2'
 
 # The virtual IP is removed although the daemon hangs, and although the service does not run as root.
 hung=$(primary)
@@ -128,24 +130,24 @@ on $N2 'cat /run/node.yml >/etc/matriarch/node.yml; systemctl reload matriarch'
 for machine in $N1 $N2 $N3; do on $machine 'install /bin/false /usr/bin/matriarch'; done
 await "the warning" on $N1 '(./matriarch status || true) | grep -c "still run the old one" | grep -x 3'
 on $N1 '(./matriarch restart --rolling --force 2>&1 || true) | grep "the daemon was not replaced"'
-for machine in $N1 $N2 $N3; do run $machine 'install.md|1. Install the binary|2'; done
-run $N1 'runbook.md|Stopping and updating nodes|1' y
+for machine in $N1 $N2 $N3; do run $machine 'how-to/install.md|1. Install the binary|2'; done
+run $N1 'how-to/restart-and-update.md|Updating Matriarch|1' y
 check
 for machine in $N1 $N2 $N3; do
   on $machine '! (ls -l /proc/[0-9]*/exe 2>&1 || true) | grep "matriarch (deleted)"' || fail "$machine still runs the old binary"
 done
 
-run_init 'runbook.md|Renewing certificates|1'
+run_init 'how-to/renew-certificates.md|Renew certificates|1'
 # A node that is added later gets a password that has changed since `init`.
 on "$(primary)" "sudo -u postgres psql -c \"ALTER ROLE replicator PASSWORD 'changed'\""
 for machine in $N1 $N2 $N3; do
   on $machine "sed -i \"/username: replicator/{n;s/'.*'/'changed'/}\" /etc/matriarch/node.yml; systemctl reload matriarch"
 done
 install_matriarch $N4
-run_init 'runbook.md|Adding a node|1'
+run_init 'how-to/add-or-remove-a-node.md|Adding a node|1'
 await "the new standby" on $N4 'matriarch list | grep "node4.*streaming"'
 check
-run $N1 'runbook.md|Removing a member|1' y | grep 'Voters after the removal: node1, node2, node3.'
+run $N1 'how-to/add-or-remove-a-node.md|Removing a member|1' y | grep 'Voters after the removal: node1, node2, node3.'
 destroy $N4
 rm -r "$WORK/home/cluster1/node4"
 check
@@ -182,7 +184,7 @@ check
 on $N2 'systemctl stop matriarch'
 on $N3 "ip address del $N3/24 dev eth0; ip address add 10.0.0.23/24 dev eth0"
 ln -s $N3 "$WORK/machines/10.0.0.23"
-run_init "runbook.md|Changing a member's address|1"
+run_init "how-to/change-an-address.md|Change a member's address|1"
 await "the message" grep 'waiting for a majority of the other voters' "$WORK/journal.13"
 on $N3 'test ! -e /var/lib/matriarch/node3/removed-store'
 on $N2 'systemctl start matriarch'
