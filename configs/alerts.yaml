@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. The scrape job must be named "matriarch"; docs/metrics.md describes the metrics. Every alert
+# Alert rules for Prometheus. The scrape job must be named "matriarch"; docs/reference/metrics.md describes the metrics. Every alert
 # links to docs/runbook.md. The `for` durations assume a scrape interval of 5 s; raise them if you scrape less often.
 groups:
   # The conditions of `matriarch status`. Only nodes in contact with the Raft leader count: an isolated node does not know the

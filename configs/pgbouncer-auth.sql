@@ -1,5 +1,5 @@
 -- The function of PgBouncer's auth_query. Matriarch creates it in a new cluster. In an existing one, create the role pgbouncer_auth and
--- run this file as a superuser in the database postgres; see docs/pooling.md.
+-- run this file as a superuser in the database postgres; see docs/how-to/set-up-pgbouncer.md.
 BEGIN;
 SET LOCAL search_path = pg_catalog, pg_temp;
 -- An existing schema could belong to another role.

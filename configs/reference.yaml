@@ -17,7 +17,7 @@
 scope: cluster1
 # Name of this node, unique within the cluster. Also used as its application_name when it is a standby. A change requires a restart of the daemon.
 name: node1
-# Failure domain of this node, such as its data center. Set it on every node, including a witness, or on none; see docs/multi-site.md.
+# Failure domain of this node, such as its data center. Set it on every node, including a witness, or on none; see docs/how-to/multi-site.md.
 #site: dc1
 # Patroni's key prefix in the DCS. Accepted for compatibility, but not used for storage.
 namespace: /service
@@ -307,7 +307,7 @@ bootstrap:
   #from_backup: latest
   # The timeline along which bootstrap.from_backup recovers. It is required if the target is ambiguous; the error lists the choices.
   #from_backup_timeline: 3
-  # How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/backup.md for point-in-time recovery.
+  # How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/how-to/use-other-backup-tools.md for point-in-time recovery.
   method: initdb
   # Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted.
   #post_bootstrap: /usr/local/bin/roles.sh
@@ -405,7 +405,7 @@ bootstrap:
     # The number of one of two backup repositories that is not used, because it is unavailable. It receives no WAL meanwhile.
     #backup_detached: 2
     #standby_cluster:
-      # Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. To change the role of a running cluster, see docs/standby-cluster.md.
+      # Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. To change the role of a running cluster, see docs/how-to/switch-sites.md.
       #host: 10.1.0.11
       # Port of the remote primary.
       #port: 5432

@@ -85,7 +85,7 @@ fn metrics(text: &str) -> Vec<Metric> {
 
 #[test]
 fn the_metrics_documentation_matches_the_endpoint() {
-    let mut page = read("docs/metrics.md");
+    let mut page = read("docs/reference/metrics.md");
     for prefix in ["patroni_", "matriarch_"] {
         let mut table = "\n| metric | type | meaning |\n|---|---|---|\n".to_owned();
         for metric in metrics(&everything()) {
@@ -108,7 +108,7 @@ fn the_metrics_documentation_matches_the_endpoint() {
         let (_, tail) = rest.split_once("<!-- end -->").unwrap();
         page = format!("{head}{begin}{table}\n<!-- end -->{tail}");
     }
-    recorded("docs/metrics.md", &page);
+    recorded("docs/reference/metrics.md", &page);
 }
 
 #[test]
@@ -256,8 +256,8 @@ fn links_between_documents_resolve() {
     for page in [
         "README.md",
         "docs/runbook.md",
-        "docs/metrics.md",
-        "docs/install.md",
+        "docs/reference/metrics.md",
+        "docs/how-to/install.md",
         "docs/from-patroni.md",
     ] {
         let text = read(page);

@@ -85,7 +85,7 @@ impl Monitor {
             Err(_) => Health::Waiting(format!("keeps logins waiting for more than {limit_s} s")),
             Ok(Err(why)) => Health::Down(format!(
                 "cannot authenticate clients: {why}. Hint: check PgBouncer's log, this member's proxy, and the role and the function \
-                 described in docs/pooling.md"
+                 described in docs/how-to/set-up-pgbouncer.md"
             )),
             Ok(Ok(())) => Health::Up,
         }

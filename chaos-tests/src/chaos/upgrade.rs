@@ -1,6 +1,6 @@
 //! An operator who runs a major upgrade during faults, and alternates between cutover and rollback whenever one is offered.
 //!
-//! In the production profile the operator follows docs/upgrade.md once instead: start, switch, a new backup, finish.
+//! In the production profile the operator follows docs/how-to/major-upgrade.md once instead: start, switch, a new backup, finish.
 
 use crate::chaos::Error;
 use crate::chaos::history::History;
@@ -170,8 +170,8 @@ impl Upgrader {
     }
 }
 
-/// Follows docs/upgrade.md if `answer` refuses a target instance that the node in `dir` forgot with its Raft directory. Any other
-/// leftover stays, so that it fails the run.
+/// Follows docs/how-to/major-upgrade.md if `answer` refuses a target instance that the node in `dir` forgot with its Raft directory.
+/// Any other leftover stays, so that it fails the run.
 fn remove_forgotten_target(dir: &Path, answer: &str) {
     let target = dir.join("data.second");
     if answer.contains(&format!("{} already exists", target.display()))

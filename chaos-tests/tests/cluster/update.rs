@@ -1,4 +1,4 @@
-//! Updates and downgrades of Matriarch itself, as docs/runbook.md describes them, under load.
+//! Updates and downgrades of Matriarch itself, as docs/how-to/restart-and-update.md describes them, under load.
 
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::node::matriarch_binary;

@@ -220,7 +220,7 @@ async fn a_site_switch_loses_nothing() {
         .assert_nothing_lost();
 }
 
-/// Lets a site follow another, as docs/standby-cluster.md describes.
+/// Lets a site follow another, as docs/how-to/standby-cluster.md describes.
 fn admit(site: &TestCluster, other: &TestCluster) {
     let authorities = [site, other].map(|cluster| std::fs::read(generated::ca_file(cluster)).unwrap());
     std::fs::write(site.nodes[0].dir.join("ca.crt"), authorities.concat()).unwrap();

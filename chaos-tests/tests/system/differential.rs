@@ -1,5 +1,5 @@
 //! The same stream of statements twice: once directly, once through the built-in proxy, which moves the session to another primary in
-//! between. Every answer has to be the same, or the session has ended with a code that docs/clients.md names.
+//! between. Every answer has to be the same, or the session has ended with a code that docs/reference/proxy.md names.
 //!
 //! Both "primaries" are one server at two addresses, and the test tells the proxy what a daemon would: so a move takes milliseconds.
 //! The two sessions have a database each with the same content. `STREAMS=10000 cargo test --test system differential::` runs more of them;

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Path of the node file in the systemd unit (configs/) and in docs/install.md.
+/// Path of the node file in the systemd unit (configs/) and in docs/how-to/install.md.
 const NODE_FILE: &str = "/etc/matriarch/node.yml";
 
 /// URL schemes of the stores that patronictl connects to. Matriarch has no store, so such URLs are ignored.

@@ -245,7 +245,7 @@ fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result
     match status.upgrade.as_ref().filter(|_| status.state == RunState::Waiting) {
         None => Ok(()),
         Some(_) if !tables.is_empty() => console.say(&format!(
-            "Blocked: the rows of these tables may differ between the versions: {}. Hint: see docs/upgrade.md#differences",
+            "Blocked: the rows of these tables may differ between the versions: {}. Hint: see docs/reference/upgrades.md#differences",
             tables.join(", ")
         )),
         Some(upgrade) if upgrade.serving > upgrade.target => console.say("Ready: `matriarch upgrade rollback` returns to the old \

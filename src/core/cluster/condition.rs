@@ -119,7 +119,7 @@ codes! {
     GuardDown "guard-down" Failover Critical "check the member's log, and restart its daemon";
     WatchdogFailed "watchdog-failed" Failover Warning "check watchdog.device and its permissions";
     LeaseExtended "lease-extended" Failover Warning "reduce the CPU load, or give the daemon CAP_SYS_NICE";
-    VoterTooDistant "voter-too-distant" Failover Warning "raise ttl, and then raft.election_max on all nodes; see docs/multi-site.md";
+    VoterTooDistant "voter-too-distant" Failover Warning "raise ttl, and then raft.election_max on all nodes; see docs/reference/sites.md";
     RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
     CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";
     CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the nofailover tag, or repair the network between the sites";
@@ -147,7 +147,7 @@ codes! {
     RestoreNotTested "restore-not-tested" Durability Warning "run `matriarch backup verify`";
     RestoreUnfinished "restore-unfinished" Resources Warning "run `matriarch restore finish` when the copy or the rollback is no longer needed";
     RollbackUnavailable "rollback-unavailable" Durability Critical "correct the cause on the old version, or give up the rollback with `matriarch upgrade finish`";
-    UpgradeRowsDiffer "upgrade-rows-differ" Durability Warning "run `matriarch upgrade status --verify`, and see docs/upgrade.md#differences";
+    UpgradeRowsDiffer "upgrade-rows-differ" Durability Warning "run `matriarch upgrade status --verify`, and see docs/reference/upgrades.md#differences";
     SlotUnusable "slot-unusable" Durability Warning "check the slot's definition under `slots` in the dynamic configuration, and the member's log";
     SlotMissing "slot-missing" Durability Warning "let the slot's consumer advance";
     SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer needed";

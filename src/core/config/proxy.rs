@@ -142,8 +142,7 @@ fn access_rules(reader: &mut Reader, key: &str) -> Vec<AccessRule> {
 /// The features of version 0.9.0 that the section relies on and that were removed. Ignoring them would change who is admitted, or
 /// exhaust the server's connections.
 pub(crate) fn removed_features(reader: &mut Reader, holds_data: bool) -> Vec<Problem> {
-    const POOLING: &str =
-        "run PgBouncer in front of the proxy, as `matriarch init --pgbouncer` sets it up (docs/pooling.md)";
+    const POOLING: &str = "run PgBouncer in front of the proxy, as `matriarch init --pgbouncer` sets it up (docs/how-to/set-up-pgbouncer.md)";
     let is = |key, value| is_written(reader, key, value);
     let features = [
         (is("proxy.pool_mode", "transaction"), "proxy.pool_mode", format!("transaction pooling was removed. Hint: remove the key, and {POOLING}")),

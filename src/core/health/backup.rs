@@ -225,7 +225,7 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
         if at_ms > now_ms {
             format!(
                 "the last {what} is dated {}, which is in the future. Hint: check the clocks of all \
-                 nodes; see Clocks in docs/backup.md",
+                 nodes; see Clocks in docs/reference/backups.md",
                 utc(at_ms)
             )
         } else {

@@ -242,7 +242,7 @@ impl Repository {
     pub(super) fn failure(&self, what: &str, message: &str) -> Failure {
         let mut why = self.printable(message);
         if why.contains("is not later than latest backup label") {
-            why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; see Clocks in docs/backup.md";
+            why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; see Clocks in docs/reference/backups.md";
         }
         if why.contains("No space left") && !what.contains("WAL") {
             why += ". Hint: if the repository is full, see docs/runbook.md#repository-space-low";

@@ -2,7 +2,7 @@
 //!
 //! Such a *side directory* is on the file system of the data directory, so that it enters or leaves service by renames alone. It is
 //! beside the data directory, or inside it if that cannot be renamed. Its *parts* are its tablespaces and its WAL directory, each in a
-//! subdirectory of the location that the node's own data uses. [`DataDirs::place`] has all names; `docs/reference.md` lists them.
+//! subdirectory of the location that the node's own data uses. [`DataDirs::place`] has all names; `docs/reference/files.md` lists them.
 //!
 //! Base backups and pg_rewind do not copy names that begin with `pgsql_tmp`. However, pg_rewind removes them in its target, like every
 //! other file that the source lacks: see [`DataDirs::require_nothing_kept_within`].

@@ -69,7 +69,7 @@ const OF_SERVER: [Check; 15] = [
         in_place: true,
         query: "SELECT regexp_replace(left(application_name, -6), '(.)@[^@]*$', E'\\\\1') FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
         sentence: "a standby cluster (leader {}) streams from this server, and receives no WAL after the cutover. Hint: install the new \
-            version on its nodes, and after the cutover run `matriarch reinit CLUSTER LEADER` there (docs/upgrade.md)",
+            version on its nodes, and after the cutover run `matriarch reinit CLUSTER LEADER` there (docs/reference/upgrades.md)",
     },
     Check {
         weight: Severity::Note,

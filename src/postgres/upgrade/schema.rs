@@ -485,7 +485,7 @@ impl Contents {
         }
         Err(PostgresError::Misconfigured(format!(
             "the schemas of the two versions differ: {}. Hint: undo the change (see Troubleshooting in \
-             docs/upgrade.md)",
+             docs/reference/upgrades.md)",
             listed(found)
         )))
     }

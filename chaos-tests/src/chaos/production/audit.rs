@@ -227,7 +227,7 @@ impl Audit<'_> {
         let server = Server::local("the restore", POSTGRES_PORT + 2);
         let data = dir.join("data");
         let ident = format!("ident_file={}/pg_ident.conf", data.display());
-        // See "Cutover" in docs/upgrade.md.
+        // See "Cutover" in docs/reference/upgrades.md.
         let is_upgraded =
             std::fs::read_to_string(data.join("PG_VERSION"))?.trim() != crate::plain::major().to_string();
         let hot_standby = format!("hot_standby={}", !is_upgraded);

@@ -279,12 +279,12 @@ impl Catalog {
             {
                 return permanent!(
                     "no backup is known to precede {target}: backup {} is dated before its predecessor, \
-                     so a clock was wrong. Hint: use an LSN as the target; see Clocks in docs/backup.md",
+                     so a clock was wrong. Hint: use an LSN as the target; see Clocks in docs/reference/backups.md",
                     misdated.label
                 );
             }
             let more = if self.is_upgraded {
-                "; for backups from before a major upgrade, see Backups in docs/upgrade.md"
+                "; for backups from before a major upgrade, see Backups in docs/reference/upgrades.md"
             } else {
                 ""
             };

@@ -594,7 +594,7 @@ pub fn check_cluster(settings: &Settings) -> Result<(), Refusal> {
     match settings.standby_cluster {
         Some(_) => Err(refusal!(
             "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then rebuild \
-             this standby cluster (docs/upgrade.md)"
+             this standby cluster (docs/reference/upgrades.md)"
         )),
         None => Ok(()),
     }
