@@ -207,3 +207,79 @@ fn the_tests_that_the_guarantees_name_exist() {
         );
     }
 }
+
+/// All files below a folder.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let below = |path: PathBuf| if path.is_dir() { files(&path) } else { vec![path] };
+    let entries = dir.read_dir().expect("a directory").flatten();
+    entries.flat_map(|entry| below(entry.path())).collect()
+}
+
+/// The lines of a Markdown page outside its code blocks.
+fn prose(page: &Path) -> Vec<String> {
+    let text = std::fs::read_to_string(page).expect("a page");
+    let outside = text.split("```").step_by(2);
+    outside.flat_map(str::lines).map(str::to_owned).collect()
+}
+
+/// The anchor that GitHub generates for a heading.
+fn anchor(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase();
+    let is_kept = |c: char| c.is_alphanumeric() || " -_".contains(c);
+    title.replace(|c: char| !is_kept(c), "").replace(' ', "-")
+}
+
+/// Whether a link of the form `FILE`, `FILE#ANCHOR` or `#ANCHOR` on a page has a target.
+fn resolves(page: &Path, link: &str) -> bool {
+    let (file, wanted) = link.split_once('#').unwrap_or((link, ""));
+    let dir = page.parent().expect("a folder");
+    let target = match file {
+        "" => page.to_owned(),
+        _ => dir.join(file),
+    };
+    let is_wanted = |line: &String| line.starts_with('#') && anchor(line) == wanted;
+    target.exists() && (wanted.is_empty() || prose(&target).iter().any(is_wanted))
+}
+
+#[test]
+fn documentation_links_resolve() {
+    let root = root();
+    let docs = root.join("docs");
+    let index = docs.join("README.md");
+    let listed = prose(&index).join("\n");
+    let mut wrong = Vec::new();
+
+    let top = root.read_dir().expect("the repository").flatten();
+    let mut pages: Vec<PathBuf> = top.map(|entry| entry.path()).collect();
+    pages.extend(files(&docs));
+    pages.push(root.join("chaos-tests/README.md"));
+    pages.retain(|page| page.extension().is_some_and(|end| end == "md"));
+    for page in &pages {
+        for rest in prose(page).join("\n").split("](").skip(1) {
+            let link = rest.split(')').next().unwrap_or_default();
+            if !link.contains("://") && !resolves(page, link) {
+                wrong.push(format!("{}: {link}", page.display()));
+            }
+        }
+        if let Ok(name) = page.strip_prefix(&docs)
+            && *page != index
+            && !listed.contains(&format!("]({})", name.display()))
+        {
+            wrong.push(format!("docs/README.md does not list {}", name.display()));
+        }
+    }
+
+    let mut text = all_code(&root.join("src"));
+    for file in files(&root.join("configs")) {
+        text += &std::fs::read_to_string(file).expect("a text file");
+    }
+    let ends_path = |c: char| !c.is_alphanumeric() && !"/.#-_".contains(c);
+    for rest in text.split("docs/").skip(1) {
+        let path = rest.split(ends_path).next().unwrap_or_default();
+        let link = path.trim_end_matches('.');
+        if link.contains(".md") && !resolves(&index, link) {
+            wrong.push(format!("src or configs: docs/{link}"));
+        }
+    }
+    assert!(wrong.is_empty(), "broken links:\n{}", wrong.join("\n"));
+}
