@@ -23,7 +23,7 @@ name: node1
 namespace: /service
 
 proxy:
-  # Address on which the built-in proxy listens. The proxy is disabled without this section; `proxy: {}` enables it with all defaults.
+  # Address on which the built-in proxy listens; `*` stands for all IPv4 and IPv6 addresses. The proxy is disabled without this section; `proxy: {}` enables it with all defaults.
   listen: 0.0.0.0
   # Port, or host:port, for connections to the primary.
   rw: 5000

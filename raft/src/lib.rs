@@ -71,6 +71,7 @@ pub use group::Group;
 pub use machine::{Halt, Inbox, Machine, Peer};
 pub use matriarch_storage::Reserve;
 pub use message_sender::MessageSender;
+pub use net::address::{PartnerError, check_partner, listen_addresses};
 pub use net::listen::network;
 pub use net::throttle::Throttle;
 pub use net::tls::check_certificates;

@@ -288,7 +288,12 @@ impl Node {
             return Acceptance::Foreign;
         }
         if hello.to != 0 && hello.to != me.id {
-            return Acceptance::OtherId;
+            // A founder is called by its id before it knows that the group was formed.
+            return if me.id == 0 {
+                Acceptance::NotReady
+            } else {
+                Acceptance::OtherId
+            };
         }
         let mut remembered = 0;
         if are_members && hello.id != 0 {

@@ -14,6 +14,7 @@ use crate::errors::StartError;
 use crate::form;
 use crate::hosts::Hosts;
 use crate::machine::{Inbox, Machine};
+use crate::net::address::listen_addresses;
 use crate::net::auth::{Authorize, Credentials};
 use crate::net::listen::listen;
 use crate::net::pool::{Dialer, Pools};
@@ -58,7 +59,8 @@ pub(crate) async fn start(
         return Ok(node);
     }
     let bind = settings.bind_addr.as_ref().unwrap_or(&settings.self_addr);
-    let listener = TcpListener::bind(bind).await.map_err(|e| StartError::Listen {
+    let listener = async { TcpListener::bind(&*listen_addresses(&settings).await?).await };
+    let listener = listener.await.map_err(|e| StartError::Listen {
         addr: bind.clone(),
         why: e.to_string(),
     })?;
@@ -217,7 +219,7 @@ pub(crate) fn host(addr: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
 
-fn is_loopback(addr: &str) -> bool {
+pub(crate) fn is_loopback(addr: &str) -> bool {
     let host = host(addr);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }

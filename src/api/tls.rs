@@ -1,6 +1,6 @@
 //! TLS of the REST API: certificate, key, cipher suites, and client certificates.
 
-use matriarch_base::tls::keys::private_key;
+use matriarch_base::tls::keys::{check_version, private_key};
 use matriarch_base::tls::pinned::Pinned;
 pub use matriarch_core::config::{TlsOptions, VerifyClient};
 use rustls::crypto::CryptoProvider;
@@ -57,6 +57,10 @@ pub(super) struct Tls {
 pub(super) fn tls(options: &TlsOptions) -> Result<Tls, TlsError> {
     let provider = Arc::new(provider(options.ciphers.as_deref()));
     let chain = certificates("certfile", &options.certfile)?;
+    chain
+        .first()
+        .map_or(Ok(()), check_version)
+        .map_err(|reason| file_error("certfile", &options.certfile, "certificate", &reason.0))?;
     let (key_name, key_path) = match &options.keyfile {
         Some(path) => ("keyfile", path),
         None => ("certfile", &options.certfile),

@@ -32,6 +32,7 @@ pub mod lateness;
 pub mod ledger;
 mod local_settings;
 pub mod machine;
+mod member_addresses;
 mod monitor;
 mod operations;
 mod periodic;

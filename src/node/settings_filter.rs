@@ -95,6 +95,7 @@ pub(super) struct SettingsFilter {
     pub(super) rejections: watch::Sender<Vec<String>>,
     /// The members that `pg_hba.conf` must admit.
     pub(super) members: watch::Sender<Vec<MemberHosts>>,
+    addresses: super::member_addresses::MemberAddresses,
 }
 
 impl SettingsFilter {
@@ -107,6 +108,7 @@ impl SettingsFilter {
             checked: Arc::default(),
             rejections: watch::Sender::default(),
             members: watch::Sender::default(),
+            addresses: Default::default(),
         }
     }
 
@@ -126,6 +128,16 @@ impl SettingsFilter {
 
     /// Leaves out the settings that this PostgreSQL refuses, so that none can prevent its start.
     pub(super) async fn accepted(&self, mut effective: Effective) -> Effective {
+        if effective
+            .pg_hba
+            .iter()
+            .flatten()
+            .any(|rule| rule.contains(postgres::MEMBERS))
+        {
+            let members = self.members.latest();
+            let hosts: Vec<String> = members.into_iter().flat_map(|member| member.hosts).collect();
+            self.addresses.refresh(hosts.iter()).await;
+        }
         let mut checked = self.checked.lock().await;
         let has_failed = !self.runs() && checked.begun.take().is_some();
         let given = self.trial(&effective);
@@ -191,7 +203,7 @@ impl SettingsFilter {
             hba: effective
                 .pg_hba
                 .as_ref()
-                .map(|lines| postgres::expand_members(lines, hosts())),
+                .map(|lines| postgres::expand_members(lines, hosts(), &self.addresses.all())),
             ident: effective.pg_ident.clone(),
             ..Trial::default()
         }

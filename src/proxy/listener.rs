@@ -184,7 +184,18 @@ impl Listeners {
 
 fn listen(address: &str) -> io::Result<std::net::TcpListener> {
     let addresses: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
-    let listener = std::net::TcpListener::bind(addresses.as_slice())?;
+    let listener = match (
+        std::net::TcpListener::bind(addresses.as_slice()),
+        addresses.as_slice(),
+    ) {
+        // The kernel has no IPv6.
+        (Err(why), [all])
+            if all.ip().is_unspecified() && why.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) =>
+        {
+            std::net::TcpListener::bind((std::net::Ipv4Addr::UNSPECIFIED, all.port()))?
+        }
+        (bound, _) => bound?,
+    };
     listener.set_nonblocking(true)?;
     // Accepted connections inherit the options of the listening socket.
     prepare(&listener)?;

@@ -8,7 +8,7 @@ use super::messages::{Certificate, ProxyOptions};
 use super::state::ProxyState;
 use super::stream::{Rewind, Stream};
 use matriarch_base::tls::client::{Verification, client_config};
-use matriarch_base::tls::keys::private_key;
+use matriarch_base::tls::keys::{check_version, private_key};
 use matriarch_core::config::Secret;
 use matriarch_watch::Latest;
 use rustls::ServerConfig;
@@ -64,6 +64,10 @@ impl ClientTls {
         let _as_owner = owner.map(|uid| matriarch_base::sys::FileUser::new(uid, None).hold());
         let chain = CertificateDer::pem_file_iter(certfile)
             .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+            .map_err(ProxyError::file(certfile))?;
+        chain
+            .first()
+            .map_or(Ok(()), check_version)
             .map_err(ProxyError::file(certfile))?;
         let binding = chain.first().and_then(binding);
         let password = password.clone().map(Secret::new);

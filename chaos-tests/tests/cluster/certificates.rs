@@ -94,3 +94,20 @@ async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
         "nothing was restarted"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_of_version_1_is_refused_with_a_remedy() {
+    let options = Options {
+        raft: RAFT_FILES.to_owned(),
+        ..Options::long_lease()
+    };
+    let cluster = TestCluster::new(1, options);
+    Authority::new().certify(&cluster, 100);
+    let node = &cluster.nodes[0];
+    std::fs::write(node.dir.join("cert.pem"), include_str!("version1.pem")).unwrap();
+    let (code, text) = matriarch(&["check", node.file().to_str().unwrap()]).await;
+    assert!(
+        code == 1 && text.contains("cert.pem: the certificate is of X.509 version 1"),
+        "{text}"
+    );
+}

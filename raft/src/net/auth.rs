@@ -161,6 +161,8 @@ pub(crate) enum Refusal {
     Password,
     #[error("{0}")]
     Rejected(&'static str),
+    #[error("{0} has not joined a Raft group yet")]
+    NotReady(&'static str),
     #[error("the peer belongs to Raft group {theirs}, but this node belongs to Raft group {mine}")]
     Foreign {
         mine: GroupIdentity,
@@ -171,6 +173,15 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
+    /// Whether this happens whenever a node starts or stops, or a monitor tests the port.
+    pub(crate) fn is_routine(&self) -> bool {
+        use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        match self {
+            Refusal::Io(e) => matches!(e.kind(), BrokenPipe | ConnectionReset | UnexpectedEof),
+            other => matches!(other, Refusal::NotReady(_)),
+        }
+    }
+
     fn malformed(e: crate::wire::envelope::EnvelopeError) -> Refusal {
         Refusal::Malformed(e.to_string())
     }
@@ -281,7 +292,7 @@ pub(crate) async fn call(
         }
         Acceptance::Replaced => return Err(Refusal::Replaced),
         Acceptance::Behind(remembered) => remembered,
-        Acceptance::NotReady => return Err(Refusal::Rejected("the peer has not joined a Raft group yet")),
+        Acceptance::NotReady => return Err(Refusal::NotReady("the peer")),
         Acceptance::Foreign => {
             let mine = me.foundation;
             let theirs = welcome.foundation;
@@ -381,7 +392,7 @@ pub(crate) async fn answer(
                 "the peer's Raft id was replaced by a newer one for the same address",
             ));
         }
-        Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a Raft group yet")),
+        Acceptance::NotReady => return Err(Refusal::NotReady("this node")),
         Acceptance::Foreign => {
             let mine = me.foundation;
             let theirs = hello.foundation;

@@ -75,6 +75,9 @@ pub(crate) async fn listen(node: Arc<Node>, listener: TcpListener) {
                         probe(&node, &session.peer).await;
                     }
                 }
+                Ok(Err(refusal)) if refusal.is_routine() => {
+                    tracing::debug!(%from, "refused a connection to the peer port: {refusal}");
+                }
                 Ok(Err(refusal)) => log_refusal(&node, from.ip(), &refusal.to_string()),
                 Err(_) => log_refusal(
                     &node,

@@ -9,6 +9,7 @@
 //! dropped closes its connection, so a response is never assigned to the wrong request. Connections are opened by a
 //! separate task: a heartbeat whose deadline is shorter than a handshake can use the connection later.
 
+pub(crate) mod address;
 pub(crate) mod auth;
 pub(crate) mod listen;
 pub(crate) mod pool;

@@ -158,7 +158,9 @@ impl Dialer {
                 if let Some(exclusion) = Exclusion::proved_by(&refusal, addr) {
                     (self.on_exclusion)(exclusion);
                 }
-                if let Some(suppressed) = self.throttle.admit(&format!("{addr} {refusal}")) {
+                if refusal.is_routine() {
+                    tracing::debug!(peer = addr, "peer handshake failed: {refusal}");
+                } else if let Some(suppressed) = self.throttle.admit(&format!("{addr} {refusal}")) {
                     tracing::warn!(peer = addr, suppressed, "peer handshake failed: {refusal}");
                 }
                 Err(format!("{addr}: {refusal}"))

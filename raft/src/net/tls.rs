@@ -69,6 +69,13 @@ impl Tls {
     /// Reads the certificate files and checks that they match each other and this member's name.
     fn load(files: &TlsFiles, name: &str) -> Result<Tls, StartError> {
         let chain = certificates(&files.certfile)?;
+        let is_old =
+            |der: &CertificateDer<'_>| X509Certificate::from_der(der).is_ok_and(|(_, it)| it.version().0 < 2);
+        if chain.first().is_some_and(is_old) {
+            let why = "the certificate is of X.509 version 1, but version 3 is required. Hint: issue it again with a subjectAltName, \
+                       such as with `openssl x509 -req -extfile FILE`";
+            return Err(bad(&files.certfile, why.to_owned()));
+        }
         let mut roots = RootCertStore::empty();
         let authorities = certificates(&files.cafile)?;
         for authority in &authorities {

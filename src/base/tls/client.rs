@@ -1,6 +1,6 @@
 //! The TLS client configuration: how servers are verified, and the client certificate.
 
-use crate::tls::keys::private_key;
+use crate::tls::keys::{check_version, private_key};
 use crate::tls::pinned::Pinned;
 use crate::tls::signatures::signatures_by_provider;
 use matriarch_core::config::{Invalid, Secret};
@@ -67,9 +67,12 @@ pub fn client_config(
     };
     let key = private_key(&identity.key, identity.password.as_ref())
         .map_err(|why| Invalid(format!("{}: {why}", identity.key.display())))?;
-    builder
-        .with_client_auth_cert(certificates(&identity.certificate)?, key)
-        .map_err(Invalid::new)
+    let chain = certificates(&identity.certificate)?;
+    chain
+        .first()
+        .map_or(Ok(()), check_version)
+        .map_err(|why| Invalid(format!("{}: {why}", identity.certificate.display())))?;
+    builder.with_client_auth_cert(chain, key).map_err(Invalid::new)
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Invalid> {
@@ -104,7 +107,11 @@ impl ServerCertVerifier for Verifier {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if self.ignores_name => Ok(ServerCertVerified::assertion()),
-            verified => verified,
+            verified => verified.map_err(|why| {
+                check_version(end_entity)
+                    .err()
+                    .map_or(why, |old| Error::General(old.0))
+            }),
         }
     }
 

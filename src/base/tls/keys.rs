@@ -1,14 +1,29 @@
-//! Reads a private key from a PEM file and decrypts it if it has a password.
+//! Reads a private key from a PEM file and decrypts it if it has a password, and checks the version of its certificate.
 
 use matriarch_core::config::{Invalid, Secret};
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use pkcs8::der::Document;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::path::Path;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 const OLD_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
+
+/// Checks that rustls can use this certificate of a server or a client.
+///
+/// # Errors
+/// It has no extensions, like those of `openssl x509 -req` before OpenSSL 3.2.
+pub fn check_version(certificate: &CertificateDer<'_>) -> Result<(), Invalid> {
+    match X509Certificate::from_der(certificate) {
+        Ok((_, parsed)) if parsed.version() != X509Version::V3 => Err(Invalid::new(
+            "the certificate is of X.509 version 1, but version 3 is required. Hint: issue it again with a subjectAltName, such as with \
+             `openssl x509 -req -extfile FILE`",
+        )),
+        _ => Ok(()),
+    }
+}
 
 /// Reads the first private key of a file, which may also contain certificates.
 ///

@@ -1,6 +1,6 @@
 //! `matriarch check FILE`: reports every fault of a configuration, and of this machine for it, in one run.
 //!
-//! The check starts no daemon, writes no configuration and binds ports only to see whether they are free.
+//! The check starts no daemon, writes no configuration, and binds ports and contacts the other nodes only to see whether it can.
 
 use crate::api;
 use crate::certificates::Certificates;
@@ -16,9 +16,17 @@ use matriarch_postgres::{DataDir, Postgres};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+
+/// Where the systemd unit is installed by hand, and by the packages.
+const UNITS: [&str; 2] = [
+    "/etc/systemd/system/matriarch.service",
+    "/usr/lib/systemd/system/matriarch.service",
+];
+const STATE_DIRECTORY: &str = "/var/lib/matriarch";
+/// With less memory, PostgreSQL's default `shared_buffers` are not a mistake, bytes.
+const TUNING_MEMORY: u64 = 2 << 30;
 
 /// Validate a configuration file and check that this host can run it.
 #[derive(Args, Debug)]
@@ -61,7 +69,7 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
         findings.warnings = loaded.warnings;
         findings.shown = loaded.shown;
         if findings.errors.is_empty() {
-            findings.notes = config::notes(&loaded.config);
+            findings.notes = config::risks(&loaded.config);
             secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
             super::check_proxy::login(&mut findings, &loaded.config, env);
@@ -136,25 +144,29 @@ fn machine(findings: &mut Findings, config: &Config) {
             .and_then(|vip| crate::vip::interface_name(vip).err())
             .map(|why| why.to_string()),
     );
-    if !matriarch_base::sys::permits_real_time() {
-        findings.notes.push(format!(
-            "for the current user, {}",
-            matriarch_base::sys::NO_REAL_TIME
-        ));
+    // The unit sets its own limits and capabilities.
+    if !UNITS.iter().any(|unit| Path::new(unit).exists()) {
+        let priority = format!("for the current user, {}", matriarch_base::sys::NO_REAL_TIME);
+        findings
+            .notes
+            .extend(Some(priority).filter(|_| !matriarch_base::sys::permits_real_time()));
+        findings
+            .notes
+            .extend(config.proxy.iter().filter_map(super::check_proxy::limit));
     }
-    let mut listeners = Vec::new();
-    let peers = config.raft.bind_addr.as_ref().unwrap_or(&config.raft.self_addr);
-    if !peers.is_empty() {
-        listeners.push(("raft", peers.clone()));
+    // The unit creates its state directory.
+    if !config.raft.data_dir.starts_with(STATE_DIRECTORY) || Path::new(STATE_DIRECTORY).exists() {
+        directory(findings, "raft.data_dir", &config.raft.data_dir);
     }
-    listeners.push(("restapi.listen", config.restapi.listen.clone()));
-    listeners.extend(config.proxy.iter().flat_map(super::check_proxy::listeners));
-    let limit = config.proxy.iter().filter_map(super::check_proxy::limit);
-    findings.notes.extend(limit);
     if let Some((section, postgres)) = config.postgresql.as_ref().zip(postgres) {
-        if section.bin_dir.is_none() {
-            let note = "postgresql.bin_dir is not set: searching PATH for the PostgreSQL binaries";
-            findings.notes.push(note.to_owned());
+        directory(findings, "postgresql.data_dir", &section.data_dir);
+        let sockets = section.parameters.get("unix_socket_directories");
+        for dir in sockets
+            .iter()
+            .flat_map(|dirs| dirs.split(','))
+            .map(|dir| Path::new(dir.trim()))
+        {
+            directory(findings, "postgresql.parameters.unix_socket_directories", dir);
         }
         match postgres {
             Ok(postgres) => {
@@ -165,13 +177,24 @@ fn machine(findings: &mut Findings, config: &Config) {
             }
             Err(why) => findings.errors.push(why.to_string()),
         }
-        for host in section.listen.addresses.split(',') {
-            let host = if host == "*" { "0.0.0.0" } else { host };
-            listeners.push(("postgresql.listen", config::host_port(host, section.listen.port)));
-        }
     }
-    for (key, address) in listeners {
-        ports(findings, key, &address);
+    super::check_network::network(findings, config);
+}
+
+/// Checks that the current user can write to an absolute directory, or create it.
+fn directory(findings: &mut Findings, key: &str, dir: &Path) {
+    let Some(existing) = dir.ancestors().find(|dir| dir.is_absolute() && dir.exists()) else {
+        return;
+    };
+    if let Err(errno) = access(existing, AccessFlags::W_OK | AccessFlags::X_OK) {
+        let needed = dir.parent().filter(|parent| !parent.exists()).unwrap_or(dir);
+        findings.errors.push(format!(
+            "{key}: cannot write to {}: {}. Hint: as root, run `install -d -o postgres -g postgres {}`, and run `matriarch check` as the \
+             daemon's user",
+            existing.display(),
+            errno.desc(),
+            needed.display()
+        ));
     }
 }
 
@@ -188,11 +211,31 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     let saved = saved.and_then(|text| config::settings(&text).ok());
     let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
     findings.warnings.extend(subscribers_ahead(settings, postgres));
+    findings.warnings.extend(untuned(config, settings, postgres));
+    super::check_network::standbys(findings, config, settings, postgres);
     // An error, so that a rolling update ends before this member stops following.
     let unlisted = config.unlisted_upstream(settings);
     findings
         .errors
         .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
+}
+
+/// Warns if the server has the default amount of shared memory on a machine with much more.
+fn untuned(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<String> {
+    const NAME: &str = "shared_buffers";
+    // The default, in pages of 8 kB.
+    const DEFAULT: &str = "16384";
+    let is_set = config.postgresql.as_ref()?.parameters.contains_key(NAME)
+        || settings.postgresql.parameters.contains_key(NAME);
+    let memory = nix::sys::sysinfo::sysinfo().ok()?.ram_total();
+    (!is_set && memory >= TUNING_MEMORY && postgres.conf().value(NAME).ok()?.is_none_or(|value| value == DEFAULT)).then(|| {
+        format!(
+            "postgresql.parameters.{NAME}: is not set, so PostgreSQL uses 128 MB of this machine's {} MB. Hint: start with a quarter, \
+             `{NAME}: {}MB`; see docs/how-to/tune.md",
+            memory >> 20,
+            memory >> 30 << 8
+        )
+    })
 }
 
 /// Warns if the consumer of a permanent logical slot can receive commits that no standby has.
@@ -301,24 +344,6 @@ fn tls_files(findings: &mut Findings, config: &Config, postgres: Option<&Postgre
     findings.warnings.extend(known.warnings);
 }
 
-/// Reports a port that is in use: by this node if it runs, else by another program.
-fn ports(findings: &mut Findings, key: &str, address: &str) {
-    match TcpListener::bind(address) {
-        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            findings.notes.push(format!(
-                "{key}: {address} is in use; this is expected only if this node is already running"
-            ));
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            findings
-                .notes
-                .push(format!("{key}: {address} is not an address of this host"));
-        }
-        // Names that do not resolve here and privileged ports are checked when the node starts.
-        _ => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,12 +357,12 @@ mod tests {
     fn file(dir: &Path, postgresql: &str) -> PathBuf {
         let text = format!(
             "scope: herd\nname: node1\nraft: {{self_addr: \"127.60.0.1:0\", partner_addrs: [], data_dir: {0}/raft}}\n\
-             restapi: {{listen: \"127.60.0.1:18\"}}\n\
-             postgresql: {{listen: \"127.60.0.1:19\", data_dir: {0}/data, {postgresql}, authentication: {{superuser: {{username: a}}, \
+             restapi: {{listen: \"127.60.0.1:2218\"}}\n\
+             postgresql: {{listen: \"127.60.0.1:2219\", data_dir: {0}/data, {postgresql}, authentication: {{superuser: {{username: a}}, \
              replication: {{username: b, password: c}}}}}}\n",
             dir.display()
         )
-        .replace(":0\"", ":17\"");
+        .replace(":0\"", ":2217\"");
         let file = dir.join("node.yml");
         std::fs::write(&file, text).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
@@ -352,20 +377,15 @@ mod tests {
     #[test]
     fn a_valid_file_prints_warnings_and_then_success() {
         let dir = tempfile::tempdir().unwrap();
-        let (text, code) = checked(dir.path(), "database: postgres");
+        let (text, code) = checked(dir.path(), "parameters: {shared_buffers: 16MB}");
         let priority = format!(
             "note: for the current user, {}\n",
             matriarch_base::sys::NO_REAL_TIME
         );
         assert_eq!(
-            text.contains(&priority),
-            !matriarch_base::sys::permits_real_time()
-        );
-        assert_eq!(
             text.replace(&priority, ""),
             "warning: DIR/node.yml:3: raft.partner_addrs: lists no other node, so failover is not possible\n\
              warning: DIR/node.yml contains passwords and is world-readable. Hint: chmod o-rwx DIR/node.yml\n\
-             note: postgresql.bin_dir is not set: searching PATH for the PostgreSQL binaries\n\
              configuration is valid\n"
         );
         assert_eq!(code, 0);
@@ -401,17 +421,17 @@ mod tests {
         let file = file(dir.path(), "parameters: {hot_standby: on, work_mem: 4MB}");
         let variables = [
             ("PATRONI_SUPERUSER_PASSWORD", "hunter2"),
-            ("PATRONI_RESTAPI_LISTEN", "127.60.0.1:20"),
+            ("PATRONI_RESTAPI_LISTEN", "127.60.0.1:2220"),
         ];
         let (document, notes, code) = printed(&file, &variables);
         assert_eq!(
             document,
             "name: node1\n\
              postgresql:\n  authentication:\n    replication:\n      password: '********'\n      username: b\n    \
-             superuser:\n      password: '********'\n      username: a\n  data_dir: DIR/data\n  listen: 127.60.0.1:19\n  \
+             superuser:\n      password: '********'\n      username: a\n  data_dir: DIR/data\n  listen: 127.60.0.1:2219\n  \
              parameters:\n    hot_standby: true\n    work_mem: 4MB\n\
-             raft:\n  data_dir: DIR/raft\n  partner_addrs: []\n  self_addr: 127.60.0.1:17\n\
-             restapi:\n  listen: 127.60.0.1:20\n\
+             raft:\n  data_dir: DIR/raft\n  partner_addrs: []\n  self_addr: 127.60.0.1:2217\n\
+             restapi:\n  listen: 127.60.0.1:2220\n\
              scope: herd\n"
         );
         assert!(notes.ends_with("configuration is valid\n"), "{notes}");
@@ -541,24 +561,6 @@ mod tests {
             );
         }
         assert_eq!((code, output.matches("change-me").count()), (0, 2), "{output}");
-    }
-
-    #[test]
-    fn a_taken_port_is_noted() {
-        let dir = tempfile::tempdir().unwrap();
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut findings = Findings::default();
-        ports(
-            &mut findings,
-            "restapi.listen",
-            &taken.local_addr().unwrap().to_string(),
-        );
-        assert!(
-            findings.notes.iter().any(|note| note.contains("is in use")),
-            "{:?}",
-            findings.notes
-        );
-        drop((dir, taken));
     }
 
     #[test]

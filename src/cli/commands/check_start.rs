@@ -49,7 +49,7 @@ async fn tried(
         }
         hba => (
             "postgresql.pg_hba",
-            hba.map(|lines| expand_members(&lines, [&section.connect.host])),
+            hba.map(|lines| expand_members(&lines, [&section.connect.host], &Default::default())),
         ),
     };
     let trial = Trial {

@@ -20,7 +20,7 @@ section! {
     fn read_fields(reader, key);
 
     // Part of `rw` and `ro`.
-    ["listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens. The proxy is disabled without this section; `proxy: {}` enables it with all defaults."];
+    ["listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens; `*` stands for all IPv4 and IPv6 addresses. The proxy is disabled without this section; `proxy: {}` enables it with all defaults."];
 
     ["rw", Text, Default("5000"), "Port, or host:port, for connections to the primary."]
     /// Listening address for writers, `host:port`.
@@ -208,11 +208,13 @@ fn balancers(reader: &mut Reader, key: &str) -> Vec<IpNet> {
 /// Reads a listening address; a port alone is combined with `proxy.listen`.
 fn listen_address(reader: &mut Reader, path: &str) -> String {
     let listen = reader.text("proxy.listen").unwrap_or_default();
+    let listen = listen.trim().trim_matches(['[', ']']);
+    let join = |host: &str, port| units::join(if host == "*" { "::" } else { host }, port);
     let text = reader.text(path).unwrap_or_default();
     let text = text.trim();
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return match text.parse::<u16>() {
-            Ok(port) if port > 0 => units::join(listen.trim(), port),
+            Ok(port) if port > 0 => join(listen, port),
             _ => {
                 reader.problem(path, format!("\"{text}\" is not a port between 1 and 65535"));
                 String::new()
@@ -220,5 +222,5 @@ fn listen_address(reader: &mut Reader, path: &str) -> String {
         };
     }
     let address = reader.address(path, None);
-    address.map_or_else(String::new, |(host, port)| units::join(&host, port))
+    address.map_or_else(String::new, |(host, port)| join(&host, port))
 }

@@ -32,8 +32,18 @@ pub fn check_ttl(raft: &RaftConfig, settings: &Settings) -> Result<(), Invalid> 
     )))
 }
 
-/// Information for the operator about a valid configuration.
+/// Information for the operator about a valid configuration: what it guarantees, and its [`risks`].
 pub fn notes(config: &Config) -> Vec<String> {
+    let guarantees = [synchronous_note(config), site_note(config).map(str::to_owned)];
+    let guarantees = guarantees
+        .into_iter()
+        .flatten()
+        .filter(|_| config.bootstrap.allow);
+    guarantees.chain(risks(config)).collect()
+}
+
+/// What the operator may not expect of a valid configuration.
+pub fn risks(config: &Config) -> Vec<String> {
     let mut notes = Vec::new();
     let ttl_ms = config.bootstrap.settings.ttl_ms;
     let best = Settings::default().ttl_ms;
@@ -47,12 +57,17 @@ pub fn notes(config: &Config) -> Vec<String> {
             units::show_ms(best + PROMOTION_MS),
         ));
     }
-    notes.extend(synchronous_note(config).filter(|_| config.bootstrap.allow));
-    notes.extend(
-        site_note(config)
-            .filter(|_| config.bootstrap.allow)
-            .map(str::to_owned),
-    );
+    let settings = &config.bootstrap.settings;
+    if config.bootstrap.allow
+        && config.site.is_some()
+        && settings.synchronous_mode != SyncMode::Off
+        && !settings.crosses_sites()
+    {
+        notes.push(
+            "a standby at the primary's site may acknowledge commits, so the loss of that site can lose them. Hint: set synchronous_cross_site: remote_only"
+                .to_owned(),
+        );
+    }
     notes.extend(unreachable_vip(config));
     notes.extend(open_api(config));
     notes
@@ -125,13 +140,12 @@ fn synchronous_note(config: &Config) -> Option<String> {
 /// A note on what the loss of a site means in a synchronous mode.
 fn site_note(config: &Config) -> Option<&'static str> {
     let settings = &config.bootstrap.settings;
-    (config.site.is_some() && settings.synchronous_mode != SyncMode::Off).then_some(())?;
+    (config.site.is_some() && settings.synchronous_mode != SyncMode::Off && settings.crosses_sites())
+        .then_some(())?;
     Some(if settings.always_crosses_sites() {
         "every commit waits for a standby at another site; with two data sites, the loss of either stops writes"
-    } else if settings.crosses_sites() {
-        "commits wait for a standby at another site; while there is none, they are acknowledged at one site only"
     } else {
-        "a standby at the primary's site may acknowledge commits, so the loss of that site can lose them. Hint: set synchronous_cross_site: remote_only"
+        "commits wait for a standby at another site; while there is none, they are acknowledged at one site only"
     })
 }
 

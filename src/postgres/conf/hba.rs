@@ -19,8 +19,15 @@ pub const MEMBERS: &str = "{members}";
 /// Time limit of a check, which resolves host names.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// Repeats each rule that contains [`MEMBERS`] for every host.
-pub fn expand_members<'a>(lines: &[String], hosts: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+/// Repeats each rule that contains [`MEMBERS`] for every host, and for the `resolved` addresses of those that are names.
+///
+/// PostgreSQL matches a name only if the reverse lookup of the client's address returns exactly that name. The rules for the addresses
+/// can differ between members, so a comment marks them for the comparison in `sql/measure.rs`.
+pub fn expand_members<'a>(
+    lines: &[String],
+    hosts: impl IntoIterator<Item = &'a String>,
+    resolved: &BTreeSet<IpAddr>,
+) -> Vec<String> {
     let address = |host: &String| {
         host.parse()
             .map_or(host.clone(), |ip: IpAddr| IpNet::from(ip).to_string())
@@ -36,9 +43,13 @@ pub fn expand_members<'a>(lines: &[String], hosts: impl IntoIterator<Item = &'a 
     let addresses: BTreeSet<String> = hosts.into_iter().filter(is_host).map(address).collect();
     let expand = |line: &String| {
         if line.contains(MEMBERS) {
+            let resolved = resolved
+                .iter()
+                .map(|ip| line.replace(MEMBERS, &IpNet::from(*ip).to_string()) + " # resolved member name");
             addresses
                 .iter()
                 .map(|address| line.replace(MEMBERS, address))
+                .chain(resolved)
                 .collect()
         } else {
             vec![line.clone()]
@@ -156,6 +167,29 @@ impl ConfFiles {
             .postgres
             .blocking(move |postgres| postgres.conf().find_lockout(&change));
         crate::sql::session::with_timeout("the check of pg_hba.conf", DEADLINE, check).await
+    }
+
+    /// The hosts whose replication connections these rules certainly reject, each with a rule that would admit it; blocking.
+    pub fn rejected_standbys<'a>(
+        &self,
+        rules: &str,
+        hosts: &'a [String],
+        has_ssl: bool,
+    ) -> Vec<(&'a str, String)> {
+        let server = Server {
+            has_ssl,
+            networks: local_networks(),
+            user: None,
+        };
+        let rejected = hosts.iter().filter_map(|host| {
+            let client = Client {
+                login: &self.postgres.setup().replication,
+                database: None,
+                origins: origins(host),
+            };
+            (!client.may_connect(rules, &server)).then(|| (host.as_str(), client.rule(&server)))
+        });
+        rejected.collect()
     }
 
     fn find_lockout(&self, change: &HbaChange) -> Result<Option<String>, PostgresError> {
@@ -589,7 +623,9 @@ mod tests {
             "host all all 10.0.0.1/32 md5",
             "host all all db2 md5",
             "host all all fd00::3/128 md5",
+            "host all all 10.0.0.2/32 md5 # resolved member name",
         ];
-        assert_eq!(expand_members(&lines, &hosts), expected);
+        let resolved = [[10, 0, 0, 2].into()].into();
+        assert_eq!(expand_members(&lines, &hosts, &resolved), expected);
     }
 }

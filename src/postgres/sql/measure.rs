@@ -31,7 +31,9 @@ SELECT json_build_object(
   'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),
   'hba_digest', (SELECT left(encode(sha256(textsend(coalesce(string_agg(
       concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ','), ''))), 'hex'), 12)
-    FROM pg_hba_file_rules WHERE database <> '{replication}'))";
+    FROM pg_hba_file_rules WHERE database <> '{replication}' AND line_number NOT IN (
+      SELECT number FROM unnest(string_to_array(encode(pg_read_binary_file(current_setting('hba_file')), 'escape'), chr(10)))
+        WITH ORDINALITY AS lines (line, number) WHERE line LIKE '%# resolved member name')))";
 
 const DATABASES: &str = "SELECT coalesce(json_agg(datname ORDER BY oid), '[]') FROM pg_database \
                          WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";

@@ -24,7 +24,7 @@ use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,9 @@ const HOME: &str = "/etc/matriarch";
 /// The file with the names that every certificate contains.
 const SHARED_NAMES: &str = "certificate-names";
 const CERTIFICATE_FILES: [&str; 3] = ["node.crt", "node.key", "ca.crt"];
+/// The home directory of the user `postgres` on Debian and Ubuntu, and on Red Hat and SUSE.
+const DEBIAN_HOME: &str = "/var/lib/postgresql";
+const RED_HAT_HOME: &str = "/var/lib/pgsql";
 const DEFAULT_CLIENTS: &str = "samenet";
 
 /// Generate configuration files, certificates and passwords for a new cluster or an additional node.
@@ -84,7 +87,7 @@ struct NewCluster {
     /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
     #[arg(long, value_name = "NETWORK", value_parser = parse_clients)]
     clients: Option<String>,
-    /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE)
+    /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE, or /var/lib/pgsql/SCOPE if this machine has only that directory)
     #[arg(long, value_name = "DIR", value_parser = parse_directory)]
     data_dir: Option<PathBuf>,
     /// Directory of the PostgreSQL binaries (default: PATH, or the newest installation)
@@ -131,9 +134,20 @@ impl Member {
 
     /// The commands that install and start a new node. It gets PgBouncer's files from the member `source`, where they may have been edited.
     fn install(&self, place: &Path, source: Option<&NodeTemplate>) -> Result<String, CliError> {
-        let start = "systemctl enable --now matriarch && systemctl reload matriarch";
-        if !has_pgbouncer(place)? {
-            return Ok(self.deploy(place, &["*"], start));
+        let file = place.join("node.yml");
+        let node = NodeTemplate::parse(&file, &read(&file)?)?;
+        // The node's distribution may not be that of this machine.
+        let data_dirs = node.values("postgresql.data_dir").into_iter();
+        let parents = data_dirs.filter_map(|dir| Path::new(dir).parent()?.to_str());
+        let mut start: String = parents
+            .filter(|parent| is_plain(parent, &['/', '-', '_', '.']))
+            .map(|parent| {
+                format!("{{ test -e {parent} || install -d -o postgres -g postgres {parent}; }} &&\n      ")
+            })
+            .collect();
+        start += "systemctl enable --now matriarch && systemctl reload matriarch";
+        if !node.is_true(pgbouncer::KEY) {
+            return Ok(self.deploy(place, &["*"], &start));
         }
         let fetch = source.map_or_else(String::new, |source| {
             format!(
@@ -216,7 +230,7 @@ impl Secrets {
 }
 
 impl Init {
-    pub(crate) fn execute(self, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
+    pub(crate) fn execute(mut self, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
         let dir = self.output.clone().unwrap_or_else(|| PathBuf::from(&self.scope));
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
@@ -232,6 +246,10 @@ impl Init {
                 "{}/ca.key does not exist. Hint: specify the directory that `matriarch init` created with --output",
                 dir.display()
             ));
+        }
+        if !Path::new(DEBIAN_HOME).exists() && Path::new(RED_HAT_HOME).exists() {
+            let data_dir = Path::new(RED_HAT_HOME).join(&self.scope);
+            self.new.data_dir.get_or_insert(data_dir);
         }
         if self.is_move {
             self.relocate(&dir, &known, console)?;
@@ -491,10 +509,20 @@ impl Init {
         let partners: Vec<String> = others
             .map(|other| format!("'{}'", host_port(&other.host, PEER_PORT)))
             .collect();
-        let proxy = if self.new.proxy || self.new.pgbouncer {
-            "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy: {}\n"
+        // A name can have addresses of both families.
+        let is_ipv4 = all.iter().all(|node| node.host.parse::<Ipv4Addr>().is_ok())
+            && self.new.vip.is_none_or(|vip| vip.addr().is_ipv4());
+        let (listen, proxy) = if is_ipv4 {
+            ("0.0.0.0", " {}")
         } else {
-            ""
+            ("*", "\n  listen: '*'")
+        };
+        let proxy = if self.new.proxy || self.new.pgbouncer {
+            format!(
+                "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy:{proxy}\n"
+            )
+        } else {
+            String::new()
         };
         let vip = self.new.vip.map_or_else(String::new, |vip| {
             let (holder, role) = if self.new.pgbouncer {
@@ -515,7 +543,7 @@ impl Init {
             ""
         };
         let data_dir = self.new.data_dir.clone();
-        let data_dir = data_dir.unwrap_or_else(|| Path::new("/var/lib/postgresql").join(scope));
+        let data_dir = data_dir.unwrap_or_else(|| Path::new(DEBIAN_HOME).join(scope));
         let bin_dir = self.new.bin_dir.as_ref();
         let bin_dir = bin_dir.map_or_else(String::new, |dir| format!("  bin_dir: '{}'\n", dir.display()));
         format!(
@@ -538,7 +566,7 @@ raft:
 
 # REST API (HTTPS). Health checks need no password; changes do. On a node, the command line reads it from this file.
 restapi:
-  listen: '0.0.0.0:8008'
+  listen: '{listen}:8008'
   connect_address: '{rest}'
   certfile: {HOME}/node.crt
   keyfile: {HOME}/node.key
@@ -562,7 +590,7 @@ bootstrap:
     - data-checksums
 
 postgresql:
-  listen: '0.0.0.0:5432'
+  listen: '{listen}:5432'
   connect_address: '{server}'
   data_dir: '{data_dir}'
 {bin_dir}  pgpass: '/var/lib/matriarch/pgpass-{name}'
@@ -617,7 +645,10 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
             Some((name, host)) => (Some(name.to_owned()), host),
             None => (None, word.as_str()),
         };
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        let host = host
+            .parse()
+            .map_or_else(|_| host.to_owned(), |ip: IpAddr| ip.to_string());
         let all = || known.iter().chain(&found);
         let (name, host) = match all().find(|one| name.is_none() && one.name == host) {
             Some(one) => (Some(one.name.clone()), one.host.clone()),
