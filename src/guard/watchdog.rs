@@ -14,6 +14,7 @@ use super::process::say;
 use super::state::{WatchdogDriver, WatchdogFault, WatchdogOrder, WatchdogState};
 use matriarch_base::sys;
 use matriarch_core::cluster::Moment;
+use matriarch_core::config::{RENEWED_MS, watchdog_timeout_s as timeout_s};
 use matriarch_core::decide::lease::{GUARD_SLACK_MS, is_endless};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -25,8 +26,6 @@ use std::os::fd::{AsFd, OwnedFd};
 const FEED_EVERY_MS: u64 = 50;
 /// The time between two attempts to open an unusable device, in milliseconds.
 const RETRY_MS: u64 = 1000;
-/// A healthy lease is renewed at least this often, in milliseconds.
-const RENEWED_MS: u64 = 500;
 
 /// The guard's watchdog.
 #[derive(Debug, Default)]
@@ -47,20 +46,6 @@ struct Open {
     fed_at: Moment,
     /// The duration of the lease for which the timeout was chosen.
     ttl_ms: u64,
-}
-
-/// The timeout for a lease in whole seconds: shorter by the margin, or half of the lease if the margin is negative or leaves
-/// less than a second. It is always short enough that a lease which is renewed in time allows feeding.
-fn timeout_s(ttl_ms: u64, safety_margin_s: i64) -> Option<u32> {
-    let margin_ms = u64::try_from(safety_margin_s)
-        .ok()
-        .map(|margin| margin.saturating_mul(1000));
-    let wished = margin_ms
-        .and_then(|margin| ttl_ms.checked_sub(margin))
-        .filter(|left| *left >= 1000)
-        .unwrap_or((ttl_ms / 2).max(1000));
-    let seconds = wished.min(ttl_ms.saturating_sub(RENEWED_MS)) / 1000;
-    u32::try_from(seconds).ok().filter(|seconds| *seconds > 0)
 }
 
 impl Watchdog {

@@ -9,6 +9,9 @@ use clap::Args;
 pub struct Failover {
     /// Name of the cluster
     cluster: Option<String>,
+    /// Member to demote; while there is a leader, this performs a switchover
+    #[arg(long, aliases = ["primary", "master"], value_name = "NAME", conflicts_with = "accept_data_loss")]
+    leader: Option<String>,
     /// Member to promote
     #[arg(long, value_name = "NAME")]
     candidate: Option<String>,
@@ -29,7 +32,7 @@ impl Failover {
         let command = Switchover {
             cluster: self.cluster,
             kind: Kind::Failover,
-            leader: None,
+            leader: self.leader,
             candidate: self.candidate,
             scheduled: None,
             accept_loss: self.accept_data_loss,

@@ -44,7 +44,8 @@ impl Migrate {
             partners: self.partners,
             ttl: self.ttl.map(|ttl| ttl.to_string()),
         };
-        let done = config::migration(&self.file, env, &wishes)?;
+        let mut done = config::migration(&self.file, env, &wishes)?;
+        done.to_do.extend(super::migrate_vip::to_do(Path::new("/")));
         let report = report(&self.file, &done);
         match &self.output {
             None => console.print(&format!("{}\n{}", commented(&report), done.text))?,
@@ -164,6 +165,7 @@ fn report(file: &Path, done: &Migration) -> String {
     let plain = |problems: &[Problem]| problems.iter().map(short).collect::<Vec<_>>();
     let obeyed = format!("Supported unchanged ({} keys)", done.obeyed.len());
     section(&mut text, &obeyed, &wrapped(&done.obeyed));
+    section(&mut text, "Supported with a different effect", &done.changed);
     section(
         &mut text,
         "Ignored (can be kept or removed)",

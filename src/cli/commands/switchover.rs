@@ -48,7 +48,7 @@ pub struct Switchover {
     /// Name of the cluster
     pub(super) cluster: Option<String>,
     /// Member to demote (default: the current leader)
-    #[arg(long, visible_alias = "primary", value_name = "NAME")]
+    #[arg(long, visible_alias = "primary", alias = "master", value_name = "NAME")]
     pub(super) leader: Option<String>,
     /// Member to promote (default: the best replica)
     #[arg(long, value_name = "NAME")]
@@ -69,11 +69,15 @@ pub struct Switchover {
 impl Switchover {
     /// Checks and confirms the options, sends the request, and prints the result.
     pub(crate) async fn execute(
-        self,
+        mut self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        // As in Patroni 3.
+        if self.leader.is_some() && cluster.leader().is_some() {
+            self.kind = Kind::Switchover;
+        }
         console.say("Current cluster topology")?;
         console.print(&cluster.table(Format::Pretty))?;
         let mut request = self.request(&cluster, console)?;

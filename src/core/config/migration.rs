@@ -4,6 +4,7 @@
 //! section `raft:` is added and, if requested, the `ttl` changed.
 
 use super::keys::{self, PEER_PORT, Support};
+use super::migration_effects::changed_effects;
 use super::problem::Problem;
 use super::raft::{guess_host, store_peers};
 use super::reader::Reader;
@@ -30,6 +31,8 @@ pub struct MigrationOptions {
 pub struct Migration {
     /// The keys that take effect, in the order of the file.
     pub obeyed: Vec<String>,
+    /// The settings that act differently than in Patroni, each as `key: how`.
+    pub changed: Vec<String>,
     /// The keys without effect, and why.
     pub without_effect: Vec<Problem>,
     /// What must be changed by hand before a node can start with the file.
@@ -73,6 +76,18 @@ pub fn migration(
     done.without_effect = reader.warnings;
     done.refused = reader.problems;
     let kept = read_patroni_config(&mut config);
+    let dcs = serde_json::from_str(&config.bootstrap.dcs).unwrap_or_default();
+    for (key, how) in changed_effects(&config, &dcs) {
+        done.obeyed
+            .retain(|path| !path.split('.').any(|part| part == key));
+        done.changed.push(format!("{key}: {how}"));
+    }
+    if before.root.at("watchdog").is_none() {
+        done.changed.push(
+            "watchdog: without this section, none is used; Patroni uses /dev/watchdog if it can".to_owned(),
+        );
+    }
+    done.to_do.extend(store_readers(&before.root));
     done.notes = notes(&config);
     done.notes.extend(kept);
     done.data_dir = config.postgresql.map(|section| section.data_dir);
@@ -92,6 +107,7 @@ fn read_patroni_config(config: &mut Config) -> Vec<String> {
     let found = bootstrap::founding(&config.bootstrap.dcs, Some(&file), &BTreeMap::new());
     if let Ok(settings) = settings::settings(&found.text) {
         config.bootstrap.settings = settings;
+        config.bootstrap.dcs.clone_from(&found.text);
     }
     let kept = kept.display();
     let begins = format!("the initial dynamic configuration is taken from {kept}, not from bootstrap.dcs");
@@ -100,6 +116,25 @@ fn read_patroni_config(config: &mut Config) -> Vec<String> {
         .iter()
         .map(|why| format!("{kept}: not imported: {why}"));
     found.kept.then_some(begins).into_iter().chain(left_out).collect()
+}
+
+/// What stops working when Patroni no longer writes to its store.
+fn store_readers(root: &Node) -> Vec<String> {
+    let stores = ["etcd3", "etcd", "consul", "zookeeper", "exhibitor", "kubernetes"];
+    let Some(store) = stores.into_iter().find(|store| root.at(store).is_some()) else {
+        return Vec::new();
+    };
+    let registers = root
+        .at("consul.register_service")
+        .is_some_and(|node| node.json() == true);
+    let dns = registers.then(|| {
+        "before you stop Patroni, move the clients away from Consul's DNS names: consul.register_service is not supported".to_owned()
+    });
+    let others = format!(
+        "before you stop Patroni, replace everything else that reads its leader key in {store}, such as vip-manager, confd or a script: \
+         the key disappears. See docs/from-patroni.md#other-readers-of-the-store"
+    );
+    dns.into_iter().chain([others]).collect()
 }
 
 fn obeyed(node: &Node, path: &str) -> Vec<String> {

@@ -50,3 +50,20 @@ fn mode(reader: &mut Reader, key: &str) -> WatchdogMode {
         _ => WatchdogMode::Automatic,
     }
 }
+
+/// A healthy lease is renewed at least this often, in milliseconds.
+pub const RENEWED_MS: u64 = 500;
+
+/// The watchdog's timeout for a lease in whole seconds: shorter by the margin, or half of the lease if the margin is negative or leaves
+/// less than a second. It is always short enough that a lease which is renewed in time allows feeding.
+pub fn watchdog_timeout_s(ttl_ms: u64, safety_margin_s: i64) -> Option<u32> {
+    let margin_ms = u64::try_from(safety_margin_s)
+        .ok()
+        .map(|margin| margin.saturating_mul(1000));
+    let wished = margin_ms
+        .and_then(|margin| ttl_ms.checked_sub(margin))
+        .filter(|left| *left >= 1000)
+        .unwrap_or((ttl_ms / 2).max(1000));
+    let seconds = wished.min(ttl_ms.saturating_sub(RENEWED_MS)) / 1000;
+    u32::try_from(seconds).ok().filter(|seconds| *seconds > 0)
+}
