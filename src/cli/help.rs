@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &[
             "switchover",
             "failover",
+            "drill",
             "restart",
             "reload",
             "reinit",

@@ -32,7 +32,9 @@ mod output;
 mod patch;
 mod pgpass;
 mod secrets;
+mod signals;
 mod sql;
+mod writer;
 
 pub use args::target::{ClusterAddress, Target};
 pub use error::CliError;
@@ -51,7 +53,8 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 16] = [
+const MATRIARCH_ONLY: [&str; 17] = [
+    "drill",
     "backup",
     "restore",
     "status",
@@ -105,6 +108,8 @@ pub enum Command {
     Switchover(At<commands::switchover::Switchover>),
     /// Fail over to a replica, even if there is no healthy primary
     Failover(At<commands::failover::Failover>),
+    /// Test a switchover, and optionally a crash, with a client that measures the write pauses
+    Drill(At<commands::drill::Drill>),
     /// Restart PostgreSQL on members
     Restart(At<commands::restart::Restart>),
     /// Reload the configuration files of members
@@ -213,6 +218,7 @@ impl Command {
             Self::Topology(at) => asked!(at),
             Self::Switchover(at) => asked!(at),
             Self::Failover(at) => asked!(at),
+            Self::Drill(at) => asked!(at),
             Self::Restart(at) => asked!(at),
             Self::Reload(at) => asked!(at),
             Self::Reinit(at) => asked!(at),

@@ -172,7 +172,7 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
 }
 
 /// The server's message if there is one, else the whole chain of causes.
-fn describe(error: &tokio_postgres::Error) -> String {
+pub(super) fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(db_error) = error.as_db_error() {
         return format!(
             "{} {}: {}",

@@ -20,6 +20,7 @@ mod daemon_fails;
 mod data_dir;
 mod disk_full;
 mod disk_stall;
+mod drill;
 mod external_dirs;
 mod external_stop;
 mod failsafe;

@@ -3,6 +3,7 @@
 pub(super) mod connections;
 pub(super) mod conninfo;
 pub(super) mod drain;
+pub(super) mod drill;
 pub(super) mod identity;
 mod login_test;
 pub(super) mod measure;

@@ -131,7 +131,15 @@ fn config(setup: &Setup, login: &Login) -> Config {
 
 /// Connects to another member's server with the login of pg_rewind, which may read files there.
 pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Connection, PostgresError> {
-    let login = &setup.rewind;
+    connect_to(setup, &setup.rewind, at).await
+}
+
+/// Connects to a server over TCP, as libpq would.
+pub(super) async fn connect_to(
+    setup: &Setup,
+    login: &Login,
+    at: &Endpoint,
+) -> Result<Connection, PostgresError> {
     let mut config = config(setup, login);
     config.host(&at.host).port(at.port);
     let mut last = String::new();

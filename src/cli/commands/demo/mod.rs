@@ -16,8 +16,9 @@ mod daemons;
 mod screen;
 mod setup;
 mod status;
-mod writer;
 
+use crate::cli::signals::StopSignals;
+use crate::cli::writer::TestWriter;
 use crate::cli::{CliError, block_on, refused};
 use clap::Args;
 use daemons::Daemons;
@@ -27,8 +28,6 @@ use screen::{Frame, Screen, say};
 use setup::Workspace;
 use std::net::Ipv4Addr;
 use std::time::Duration;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use writer::TestWriter;
 
 /// Interval between two updates of the screen.
 const TICK: Duration = Duration::from_millis(250);
@@ -83,7 +82,18 @@ async fn show(
         "Starting three nodes in {} ...",
         workspace.dir.display()
     ));
-    let writer = TestWriter::start(workspace);
+    let hosts = workspace.nodes.iter().map(|node| {
+        let mut config = tokio_postgres::Config::new();
+        config
+            .host(node.address.to_string())
+            .port(node.postgres)
+            .user("postgres")
+            .password(&node.secret)
+            .dbname("postgres")
+            .application_name("matriarch demo");
+        (node.name.clone(), config)
+    });
+    let writer = TestWriter::start(hosts.collect())?;
     let begun = clock::now();
     let mut has_formed = false;
     let mut system_id = None;
@@ -124,31 +134,4 @@ fn check_progress(begun: Moment, daemons: &Daemons) -> Result<(), CliError> {
         FORMING_DEADLINE_MS / 1000,
         daemons.log_tail()
     ))
-}
-
-/// Signals that end the demo. They are handled from the start, so that an early Ctrl-C leaves nothing behind.
-struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-}
-
-impl StopSignals {
-    fn listen() -> Result<Self, CliError> {
-        let listen =
-            |kind| signal(kind).map_err(|error| refused!("could not install signal handlers: {error}"));
-        Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
-        })
-    }
-
-    async fn received(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
-        }
-    }
 }

@@ -3,9 +3,9 @@
 use super::daemons::{DaemonProcess, Daemons, Pids};
 use super::setup::{DemoNode, Workspace};
 use super::status::{ClusterView, Member};
-use super::writer::WriteStats;
 use crate::cli::output::member_table::{Members, titled};
 use crate::cli::output::rows::Format;
+use crate::cli::writer::WriteStats;
 use matriarch_base::clock;
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Write};
