@@ -10,21 +10,39 @@ const at = (id) => document.getElementById(id);
 const events = new URL("events", document.querySelector("script[src]").src);
 const lines = new Map(); // member -> [{t, value}]
 const rows = new Map(); // member -> its cells
+const proxies = new Map(); // member -> its last known proxy: an unreachable member reports none
+const ruler = document.createElement("canvas").getContext("2d");
 let heardAt = 0;
-let shown = "";
-let shownConditions = "";
+let announced = "";
 
-function make(tag, name, text) {
+// Children are nodes or texts; empty ones are left out.
+function make(tag, name, ...children) {
   const node = document.createElement(tag);
   if (name) node.className = name;
-  if (text !== undefined) node.textContent = text;
+  node.append(...children.filter(Boolean));
   return node;
 }
 
-function drawn(tag, attributes) {
+function drawn(tag, attributes, ...children) {
   const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
   for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
+  node.append(...children.filter(Boolean));
   return node;
+}
+
+// Makes the children of a node equal to these. Only differences are written, so that a selection is kept.
+function update(node, ...children) {
+  const wanted = children.filter(Boolean);
+  while (node.childNodes.length > wanted.length) node.lastChild.remove();
+  wanted.forEach((child, index) => {
+    const old = node.childNodes[index];
+    if (!old) return node.append(child);
+    if (old.nodeName !== child.nodeName) return old.replaceWith(child);
+    if (old.nodeType === Node.TEXT_NODE) return say(old, child.data);
+    for (const name of old.getAttributeNames()) if (!child.hasAttribute(name)) old.removeAttribute(name);
+    for (const { name, value } of child.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+    update(old, ...child.childNodes);
+  });
 }
 
 // Writes only what changed, so that nothing is read aloud again for nothing.
@@ -44,8 +62,9 @@ function bytes(value) {
 }
 
 function seconds(ms) {
-  if (ms >= 5400000) return `${Math.round(ms / 3600000)} h`;
-  if (ms >= 90000) return `${Math.round(ms / 60000)} min`;
+  if (ms >= 172800000) return `${Math.floor(ms / 86400000)} days`;
+  if (ms >= 5400000) return `${Math.floor(ms / 3600000)} h`;
+  if (ms >= 90000) return `${Math.floor(ms / 60000)} min`;
   return `${(ms / 1000).toFixed(ms < 10000 ? 1 : 0)} s`;
 }
 
@@ -54,35 +73,300 @@ function position(lsn) {
   return parts ? parseInt(parts[1], 16) * 4294967296 + parseInt(parts[2], 16) : null;
 }
 
-const MOODS = { ok: "", unknown: "warn", warning: "warn", critical: "bad" };
+const utc = (time) => `${new Date(time).toISOString().slice(0, 19).replace("T", " ")} UTC`;
+const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const note = (text) => text && make("span", "note", text);
+const statement = ({ code, member, message }) =>
+  member ? `${member}${code === "member-unreachable" ? "" : ":"} ${message}` : message;
+const conditionOf = (status, ...codes) => status.conditions.find((condition) => codes.includes(condition.code));
+const isStandbyCluster = ({ status }) => status.is_standby_cluster;
 
-function showHealth(status, explain) {
-  const words = { ok: "Healthy", unknown: "Health unknown", warning: "Degraded", critical: "Critical" };
-  const line = `${words[status.status]}: ${status.writes.summary}.`;
-  at("verdict").className = `verdict ${MOODS[status.status]}`;
-  say(at("headline"), line);
-  document.title = `${status.scope}: ${line}`;
-  const progress = (explain.procedures || []).map((procedure) => ` In progress: ${procedure}.`).join("");
-  say(at("reason"), `Failover: ${status.failover.summary}.${progress}`);
-  say(at("archive"), status.archive);
-  say(at("backups"), status.backups ? `Backups: ${status.backups.summary}. Restore test: ${status.backups.test_summary}.` : "");
-  say(at("vip"), status.vip || "not configured");
-  const text = JSON.stringify(status.conditions);
-  if (text === shownConditions) return;
-  shownConditions = text;
-  const items = status.conditions.map((condition) => {
-    const item = make("li");
-    item.append(
-      make("b", "", condition.code),
-      make("span", "", ` ${condition.member ? `${condition.member}: ` : ""}${condition.message}`),
-      make("span", "note", `Hint: ${condition.hint}`),
-    );
-    return item;
-  });
-  at("conditions").replaceChildren(...items);
+// The primary or standby leader, if it is known to serve clients.
+function leaderOf(status) {
+  if (!status.is_current || conditionOf(status, "no-primary")) return undefined;
+  return status.members.find((member) => ["primary", "standby leader"].includes(member.role));
 }
 
-function showAgreement(explain, cluster) {
+function roleOf(member, status) {
+  if (member.role === "witness") return "witness";
+  const words = { "sync standby": "synchronous standby", standby: "asynchronous standby" };
+  if (!status.is_current) return `last known as ${words[member.role] ? "standby" : member.role}`;
+  return member.state === "streaming" ? words[member.role] || member.role : member.role.replace("sync ", "");
+}
+
+// Severity -> its word and its class.
+const SEVERITIES = {
+  ok: ["Healthy", "good"],
+  unknown: ["Unknown", "unknown"],
+  warning: ["Degraded", "warn"],
+  critical: ["Critical", "bad"],
+};
+
+// Screen readers are told only when the topic changes, because many messages contain a counter.
+function showHeadline(severity, text, topic) {
+  const [word, mood] = SEVERITIES[severity];
+  const line = `${word}: ${text}.`;
+  at("verdict").className = `verdict ${mood}`;
+  say(at("headline"), line);
+  document.title = `${at("scope").textContent}: ${line}`;
+  if (announced !== word + topic) say(at("announcement"), line);
+  announced = word + topic;
+}
+
+function showHealth({ status, explain }) {
+  const [worst] = status.conditions;
+  const writes = status.writes.summary;
+  showHeadline(status.status, worst ? statement(worst) : writes, worst ? worst.code + worst.member : writes);
+  const item = (condition) =>
+    make("li", "", condition !== worst && `${SEVERITIES[condition.severity][0]}: ${statement(condition)}.`,
+      make("span", "note", `Hint: ${condition.hint} `, make("code", "", `(${condition.code})`)));
+  update(at("conditions"), ...status.conditions.map(item));
+  const isSaid = !worst || !status.is_current || status.conditions.some(({ message }) => message === writes);
+  const progress = (explain.procedures || []).map((procedure) => `In progress: ${procedure}.`);
+  say(at("reason"), [...(isSaid ? [] : [`${writes}.`]), ...progress].join(" "));
+}
+
+function showConnect(word) {
+  const { explain, status } = word;
+  const isStandby = isStandbyCluster(word);
+  const servers = explain.members.filter((member) => member.host);
+  for (const { name, proxy, state } of status.members) {
+    if (proxy) proxies.set(name, proxy);
+    else if (["running", "streaming"].includes(state)) proxies.delete(name);
+  }
+  const proxied = isStandby ? [] : servers.filter(({ name }) => proxies.has(name));
+  const hasProxy = proxied.length > 0;
+  const endpoint = (host, port) => `${host.includes(":") && host[0] !== "[" ? `[${host}]` : host}:${port}`;
+  let hosts = hasProxy ? proxied.map(({ name }) => proxies.get(name)) : servers.map((it) => endpoint(it.host, it.port));
+  const vip = !isStandby && status.vip_address;
+  if (vip) hosts = [...new Set(hosts.map((host) => endpoint(vip, host.split(":").pop())))];
+  // The proxy holds a new connection until there is a primary, by default for up to 10 s.
+  const options = `${hasProxy || isStandby ? "" : "target_session_attrs=read-write&"}connect_timeout=${hasProxy ? 12 : 2}`;
+  const direct = isStandby ? "Read-only, to any member" : "Directly to PostgreSQL";
+  say(at("path"), vip ? "Through the virtual IP" : hasProxy ? "Through the proxy" : direct);
+  const parts = ["postgresql://USER@", ...hosts.join(",").split(/(?<=,)/), "/DATABASE?", ...options.split(/(?<=&)/)];
+  update(at("url"), ...parts.map((part) => make("span", "", part, make("wbr"))));
+  at("url").hidden = at("copy").hidden = hosts.length === 0;
+
+  const missing = hasProxy && !vip ? servers.filter((it) => !proxied.includes(it)).map((it) => it.name) : [];
+  const pooled = status.members.filter((member) => member.has_pgbouncer).map((member) => member.name);
+  let how = servers.length > 1 && !vip && "The client tries each host until it finds the primary.";
+  if (hasProxy) how = `${vip ? "The" : "Each"} proxy routes connections to the current primary.`;
+  if (isStandby) how = "A standby cluster accepts no writes.";
+  update(
+    at("connect"),
+    status.writes.status !== "ok" && make("span", `note ${SEVERITIES[status.writes.status][1]}`,
+      status.writes.cause || (status.is_current ? status.writes.summary : "This node knows of no primary.")),
+    note(how),
+    note(vip && `${status.vip}.`),
+    note(missing.length > 0 && `Not in the URL, because no proxy is reported there: ${missing.join(", ")}.`),
+    note(pooled.length > 0 && `PgBouncer is configured on ${pooled.join(", ")}; use its port for pooled connections.`),
+  );
+}
+
+// A statement with a mark, so that its meaning does not depend on color.
+function fact(mood, text, detail) {
+  const mark = make("span", `mark ${mood}`, { good: "✓", warn: "!", bad: "✕", unknown: "?" }[mood]);
+  mark.setAttribute("aria-hidden", "true");
+  return make("li", "", mark, make("div", "", text, note(detail)));
+}
+
+function commitsFact(word) {
+  const { explain, status } = word;
+  const { summary } = status.durability;
+  const risks = ["commits-not-replicated", "weak-synchronous-commit", "unsafe-writes", "duplicate-standby-name", "wal-damaged"];
+  const risk = conditionOf(status, ...risks);
+  if (risk) return fact("bad", "Commits could be lost", statement(risk));
+  if (isStandbyCluster(word)) return fact("warn", "A promotion could lose commits", "a standby cluster is asynchronous");
+  if (!leaderOf(status) || conditionOf(status, "not-measured")) return fact("unknown", "Unknown whether commits could be lost");
+  if (!explain.sync?.quorums.at(-1)?.count) return fact("warn", "Commits could be lost", summary);
+  return fact("good", "No acknowledged commit is lost if the primary fails", summary);
+}
+
+function showSurvive(word) {
+  const { status } = word;
+  const reachable = status.members.filter((member) => member.state !== "unreachable");
+  const [safe, fatal, open] = [true, false, null].map((answer) =>
+    reachable.filter((member) => member.loss_is_survived === answer).map((member) => member.name));
+  let [mood, figure] = ["unknown", "Unknown"];
+  if (safe.length > 0 && safe.length === reachable.length) [mood, figure] = ["", "Loss of any one member"];
+  else if (fatal.length > 0) [mood, figure] = ["warn", safe.length || open.length ? "Only some failures" : "No failure is tolerated"];
+  const site = ({ name, loss_is_survived: isSurvived, may_lose_commits: mayLose, outage }) => {
+    if (isSurvived === null) return fact("unknown", `Loss of site ${name}: unknown`);
+    const loss = mayLose && "commits could be lost";
+    if (isSurvived) return fact(mayLose ? "warn" : "good", `Loss of site ${name}: survived`, loss);
+    return fact("bad", `Loss of site ${name}: outage`, [outage, loss].filter(Boolean).join("; "));
+  };
+  const leader = leaderOf(status);
+  const time = leader?.loss_is_survived && status.failover_time;
+  const isTimed = time && status.failover_ms !== null;
+  const facts = [
+    fatal.length > 0 && fact("bad", `Loss of ${fatal.join(" or ")}: outage`),
+    mood && safe.length > 0 && fact("good", `Loss of ${safe.join(" or ")}: survived`),
+    open.length > 0 && fact("unknown", "Failover cannot be predicted", status.failover.cause || status.failover.summary),
+    ...status.sites.map(site),
+    commitsFact(word),
+    time && fact(!isTimed ? "unknown" : conditionOf(status, "failover-slow") ? "warn" : "good", "Expected failover time", time),
+  ];
+  update(at("survive"), make("p", `figure ${mood}`, figure), make("ul", "facts", ...facts));
+}
+
+// Only the part of the bar that is known to be recoverable is solid.
+function windowPicture(backups, now, { isCut, hasEarlierGap, isDamaged }) {
+  const { recoverable_from_ms: from, last_backup_ms: last, tested_ms: tested } = backups;
+  const start = Math.min(from ?? last, tested ?? last);
+  const left = hasEarlierGap ? 20 : 2;
+  const x = (time) => `${(left + ((98 - left) * (time - start)) / Math.max(1, now - start)).toFixed(1)}%`;
+  const bar = (kind, x1, x2) => drawn("line", { class: kind, x1, x2, y1: 24, y2: 24 });
+  const marker = (time, y, sign) => drawn("text", { class: "marker", x: x(time), y }, sign);
+  const label = `Recovery window from ${from === null ? "an unknown time" : utc(from)} to ${isCut ? "an unknown time" : "now"}`;
+  return drawn(
+    "svg",
+    { class: "window", height: 66, role: "img", "aria-label": label + (hasEarlierGap || isDamaged ? ", with gaps" : "") },
+    bar("track", "2%", "98%"),
+    hasEarlierGap && bar("broken warn", "2%", "16%"),
+    from !== null && bar(isDamaged ? "broken warn" : "good", x(from), x(isCut ? last : now)),
+    isCut && bar("broken bad", x(last), x(now)),
+    marker(last, 14, "▼"),
+    tested !== null && marker(tested, 42, "△"),
+    drawn("text", { x: hasEarlierGap ? x(start) : 0, y: 62 }, `${seconds(now - start)} ago`),
+    drawn("text", { x: "100%", y: 62, "text-anchor": "end" }, isCut ? "end unknown" : "now"),
+  );
+}
+
+function showRestore(word) {
+  const { status } = word;
+  const { backups } = status;
+  const cut = conditionOf(status, "archive-incomplete", "archive-failing", "archiving-ceased", "backup-suspended");
+  const earlierGap = conditionOf(status, "recovery-window-shortened");
+  const damage = conditionOf(status, "backup-damaged");
+  const other = conditionOf(status, "restore-test-failed", "repository-unusable", "backup-failed", "backup-missing");
+  const problems = [cut, earlierGap, damage, other].map(
+    (it) => it && make("span", `note ${SEVERITIES[it.severity][1]}`, statement(it)));
+  const show = (mood, figure, ...body) =>
+    update(at("restore"), make("p", `figure ${mood}`, figure), ...body, ...problems,
+      note(!cut && !isStandbyCluster(word) && status.archive !== "unknown" && `${capital(status.archive)}.`));
+
+  if (isStandbyCluster(word)) return show("", "No backups here", note("A standby cluster takes no backups."));
+  // Only a running primary reports the repository and the archiver.
+  if (status.archive === "unknown") return show("unknown", "Unknown", note("No primary reports the state of the backups."));
+  if (!backups) return show("warn", "No backups are configured", note("Backups taken by other tools are not shown."));
+  if (!backups.is_read) return show("unknown", "Unknown", note("The repository has not been read."));
+  const { recoverable_from_ms: from, last_backup_ms: last, tested_ms: tested } = backups;
+  if (last === null) return show("warn", "No usable backup");
+  const now = Math.max(Date.now(), last, tested);
+  const entry = (term, value) => [make("dt", "", term), make("dd", "", value)];
+  const isCut = Boolean(cut) || from === null;
+  const mood = isCut || other?.severity === "critical" ? "bad" : earlierGap || damage ? "warn" : "";
+  show(
+    mood,
+    isCut ? "Not up to the present" : `${seconds(now - from)} back${earlierGap || damage ? ", with gaps" : ""}`,
+    windowPicture(backups, now, { isCut, hasEarlierGap: earlierGap, isDamaged: damage }),
+    make("dl", "", ...entry("Earliest time", from === null ? "unknown" : utc(from)), ...entry("▼ Last backup", utc(last)),
+      ...entry("△ Restore test", tested === null ? "none has passed" : utc(tested))),
+    note(backups.summary.includes(" | ") && `Both repositories: ${backups.summary}.`),
+  );
+}
+
+// The boxes of the topology, each after its parent. The first one stands for the source of the writes.
+function topologyBoxes(word) {
+  const { status, cluster } = word;
+  const leader = leaderOf(status);
+  const root = { depth: 0, kind: "source", lines: ["Clients", "read and write"] };
+  if (status.vip_address) root.lines = [status.vip_address, "virtual IP", status.vip.replace(`${status.vip_address} is `, "")];
+  if (isStandbyCluster(word)) root.lines = ["Upstream cluster", leader?.state === "streaming" ? "asynchronous" : "not streaming"];
+  const outage = conditionOf(status, "commits-blocked", "read-only", "connections-exhausted", "vip-unassigned")?.code;
+  const problem = leader ? outage : status.is_current ? "no primary" : "no known primary";
+  if (problem) Object.assign(root, { kind: "source bad", lines: [root.lines[0], problem] });
+  const streaming = status.members.filter((member) => member !== leader && member.state === "streaming");
+  // A standby follows the leader while the member in its replicatefrom tag is not available.
+  const upstream = (member) => {
+    const name = cluster.members.find((it) => it.name === member.name)?.tags?.replicatefrom;
+    return streaming.find((it) => it !== member && it.name === name) || leader;
+  };
+  const boxes = [root];
+  const add = (member, depth, parent) => {
+    const moods = { running: "", streaming: "", unknown: "absent unknown", unreachable: "absent bad", crashed: "bad" };
+    const isIdle = member.state === "running" && member !== leader && member.role !== "witness";
+    let state = member.role === "witness" && member.state === "running" ? "votes, holds no data" : member.state;
+    if (streaming.includes(member)) state = `streaming, lag ${member.lag === null ? "unknown" : bytes(member.lag)}`;
+    if (isIdle) state = member.role === "primary" ? "accepts no writes" : "not streaming";
+    const kind = member === leader ? "leader" : isIdle ? "warn" : (moods[member.state] ?? "warn");
+    const box = { member, depth, parent, kind, lines: [member.name, roleOf(member, status), state] };
+    boxes.push(box);
+    if (parent) for (const child of streaming) if (upstream(child) === member) add(child, depth + 1, box);
+  };
+  if (leader) add(leader, 1, root);
+  const others = status.members.filter((member) => !boxes.some((box) => box.member === member));
+  others.forEach((member) => add(member, ["primary", "standby leader"].includes(member.role) ? 1 : 2));
+  return boxes;
+}
+
+// Shortens a text in its middle, because long names often differ only at their end.
+function fit(text, isName, width) {
+  ruler.font = `${isName ? "600 15px" : "13px"} ${getComputedStyle(document.body).fontFamily}`;
+  let short = text;
+  for (let keep = text.length >> 1; keep > 1 && ruler.measureText(short).width > width; keep -= 1) {
+    short = `${text.slice(0, keep)}…${text.slice(-keep)}`;
+  }
+  return short;
+}
+
+// A tree from left to right with one band for each site; on a narrow screen, an indented list.
+function showTopology(word) {
+  const [HEIGHT, ROW, INDENT, PAD, CAPTION] = [70, 82, 24, 12, 30];
+  const boxes = topologyBoxes(word);
+  const [root, ...members] = boxes;
+  const width = at("topology").clientWidth;
+  const columns = Math.max(3, ...boxes.map((box) => box.depth + 1));
+  const gap = width / columns > 320 ? 112 : 56;
+  const pitch = (width - PAD + gap) / columns;
+  const isList = pitch - gap < 190;
+  const bands = [];
+  let y = isList ? ROW : 1;
+  for (const site of new Set(members.map((box) => box.member.site))) {
+    const own = members.filter((box) => box.member.site === site);
+    const peers = (box) => own.filter((other) => isList || other.depth === box.depth);
+    const count = Math.max(...own.map((box) => peers(box).length));
+    const top = y + (site ? CAPTION : 0);
+    for (const box of own) box.y = top + ROW * (peers(box).indexOf(box) + (count - peers(box).length) / 2);
+    const x = isList ? 1 : pitch - PAD;
+    const bottom = top + count * ROW;
+    if (site) {
+      bands.push(drawn("rect", { class: "site", x, y, width: width - x - 1, height: bottom - y, rx: 12 }),
+        drawn("text", { x: width - PAD - 2, y: y + 20, "text-anchor": "end" }, `Site ${site}`));
+    }
+    y = bottom + (site ? PAD : 0);
+  }
+  root.y = isList ? 1 : (members[0]?.y ?? 1);
+  for (const box of boxes) {
+    box.x = 1 + box.depth * (isList ? INDENT : pitch);
+    box.width = isList ? width - box.x - PAD : pitch - gap - 2;
+  }
+  const edge = ({ parent, member, x, y }) => {
+    const [fromX, fromY, toY] = [parent.x + parent.width, parent.y + HEIGHT / 2, y + HEIGHT / 2];
+    const start = isList ? `M${parent.x + INDENT / 2} ${parent.y + HEIGHT}` : `M${fromX} ${fromY}H${fromX + gap / 2}`;
+    const kind = { "sync standby": "sync", primary: "" }[member.role] ?? "async";
+    return drawn("g", { class: `edge ${kind}` }, drawn("path", { d: `${start}V${toY}H${x - 6}` }),
+      drawn("polygon", { points: `${x},${toY} ${x - 8},${toY - 5} ${x - 8},${toY + 5}` }));
+  };
+  const shape = (box) => {
+    const top = 50 - 9 * box.lines.length;
+    return drawn("g", { class: `box ${box.kind}`, transform: `translate(${box.x} ${box.y})` },
+      drawn("title", {}, box.lines[0]),
+      drawn("rect", { width: box.width, height: HEIGHT, rx: 8 }),
+      ...box.lines.map((text, index) =>
+        drawn("text", { x: PAD, y: top + 18 * index }, fit(text, index === 0, box.width - 2 * PAD))));
+  };
+  const label = boxes.map(({ lines, member }) => [...lines, member?.site].filter(Boolean).join(", ")).join("; ");
+  // A synchronous edge is drawn last, because edges share their first part.
+  const edges = members.filter((box) => box.parent).map(edge);
+  edges.sort((one, other) => one.classList.contains("sync") - other.classList.contains("sync"));
+  update(at("topology"),
+    drawn("svg", { height: Math.max(y, ROW) - 10, role: "img", "aria-label": label }, ...bands, ...edges, ...boxes.map(shape)));
+}
+
+function showAgreement({ explain, cluster, status }) {
   const primary = explain.primary && explain.members.find((member) => member.name === explain.primary.name);
   const ttl = explain.ttl_ms || 1;
   let left = 0;
@@ -104,27 +388,16 @@ function showAgreement(explain, cluster) {
   at("lease-bar").style.width = `${Math.min(100, (100 * left) / ttl)}%`;
 
   const raft = explain.raft;
-  say(at("raft"), raft.leader || "none");
-  const contact = raft.leading ? "this node" : `answered ${seconds(explain.leader_contact_ms)} ago`;
+  say(at("raft"), status.is_current ? raft.leader || "none" : "unknown");
+  const contact = raft.leading ? "this node" : `last answered ${seconds(explain.leader_contact_ms)} ago`;
   say(at("raft-note"), `term ${raft.term}, ${raft.voters.length} voters, ${contact}`);
-
-  const sync = explain.sync;
-  const newest = sync && sync.quorums[sync.quorums.length - 1];
-  say(at("sync"), newest ? `${newest.count} of ${newest.members.length}` : "off");
-  say(
-    at("sync-note"),
-    !newest
-      ? "commits do not wait for standbys"
-      : `${sync.mode}: ${newest.members.join(", ") || "no standby"}${sync.settled ? "" : "; change in progress"}`,
-  );
-  at("sync").classList.toggle("warn", Boolean(sync && !sync.settled));
 
   say(at("pause"), cluster.pause ? "paused" : "no");
   at("pause").classList.toggle("warn", Boolean(cluster.pause));
   const planned = cluster.scheduled_switchover;
   say(
     at("pause-note"),
-    cluster.pause ? "no automatic failover" : planned ? `switchover at ${planned.at}` : "failover is automatic",
+    cluster.pause ? "no automatic failover" : planned ? `switchover at ${planned.at}` : "automatic failover is enabled",
   );
 }
 
@@ -169,7 +442,7 @@ function pageOf(member) {
   }
 }
 
-function showMember(member, listed, primary, now) {
+function showMember(member, listed, status, primary, now) {
   let cells = rows.get(member.name);
   if (!cells) {
     cells = newRow(member);
@@ -178,12 +451,12 @@ function showMember(member, listed, primary, now) {
   const page = pageOf(member);
   if (page && cells.link.getAttribute("href") !== page) cells.link.href = page;
   const isPrimary = member.name === primary;
-  const words = { leader: "primary", sync_standby: "synchronous replica", quorum_standby: "quorum replica" };
-  say(cells.role, member.witness ? "witness" : isPrimary ? "primary" : (listed && words[listed.role]) || "replica");
+  const health = status.members.find((it) => it.name === member.name);
+  say(cells.role, roleOf(health, status));
   cells.role.classList.toggle("primary", isPrimary);
   cells.row.classList.toggle("absent", !member.present);
 
-  const state = listed ? listed.state : member.witness && member.present ? "voting" : "unreachable";
+  const state = listed ? listed.state : member.witness && member.present ? "voting" : health.state;
   const [word, note] = cells.state.children;
   say(word, state);
   word.classList.toggle("bad", !member.present || state === "crashed");
@@ -191,6 +464,13 @@ function showMember(member, listed, primary, now) {
   const pending = listed && listed.pending_restart ? "restart pending" : "";
   const silent = !member.present && member.seen_ms !== undefined ? `for ${seconds(member.seen_ms)}` : "";
   say(note, [silent, member.present ? member.activity : "", pending].filter(Boolean).join("; "));
+
+  const { connections, disk } = health;
+  const usage = [
+    connections && `${connections.used} of ${connections.limit} connections`,
+    disk && `${bytes(disk.limit - disk.used)} free`,
+  ];
+  say(cells.usage, usage.filter(Boolean).join("\n"));
 
   say(cells.timeline, member.timeline === undefined ? "–" : String(member.timeline));
   const lag = (key) => (listed && typeof listed[key] === "number" ? listed[key] : null);
@@ -227,7 +507,7 @@ function showMember(member, listed, primary, now) {
   return cells.row;
 }
 
-function showMembers(explain, cluster, now) {
+function showMembers({ explain, cluster, status }, now) {
   // Without a majority nobody renews the lease of the last primary.
   const primary = (!explain.trouble || cluster.pause) && explain.primary && explain.primary.name;
   const listed = new Map(cluster.members.map((member) => [member.name, member]));
@@ -239,7 +519,7 @@ function showMembers(explain, cluster, now) {
     lines.delete(name);
   }
   explain.members.forEach((member, index) => {
-    const row = showMember(member, listed.get(member.name), primary, now);
+    const row = showMember(member, listed.get(member.name), status, primary, now);
     const body = at("members");
     if (body.children[index] !== row) body.insertBefore(row, body.children[index] || null);
   });
@@ -278,57 +558,51 @@ function draw() {
   }
 }
 
-function showHistory(list) {
-  const text = JSON.stringify(list);
-  if (text === shown) return;
-  shown = text;
-  const items = list
-    .slice()
-    .reverse()
-    .map((event, index) => {
-      const item = make("li", index === 0 ? "now" : "");
-      const when = new Date(event.at);
-      const time = make("time", "", Number.isNaN(when.getTime()) ? "" : when.toLocaleString());
-      time.dateTime = event.at;
-      const body = make("div");
-      body.append(
-        make("b", "", event.member ? `${event.member}, epoch ${event.epoch}` : `no primary, epoch ${event.epoch}`),
-        make("span", "quiet", `  ${event.rule}`),
-        make("span", "note", event.reason),
-      );
-      item.append(time, body);
-      return item;
-    });
-  at("history").replaceChildren(...items);
-  at("no-history").hidden = items.length > 0;
+function showChanges({ changes = [], events }) {
+  const when = (entry) => make("div", "quiet", make("time", "", utc(entry.at)), note(`epoch ${entry.epoch}`));
+  const value = (term, mood, text) => make("div", "", note(term), make("span", mood, text));
+  // The pause is an upper bound, so it is rounded up.
+  const pause = (ms) => (ms === null ? "not measured" : `up to ${(Math.ceil(ms / 100) / 10).toFixed(1)} s`);
+  const record = (change) =>
+    make("li", "", when(change),
+      make("div", "", make("b", "", capital(change.title)), note(`Cause: ${change.cause}`)),
+      value("Writes paused", change.pause_ms === null ? "unknown" : "", pause(change.pause_ms)),
+      value("Acknowledged commits", ...(change.may_lose_commits ? ["bad", "may have been lost"] : ["good", "none lost"])));
+  const none = changes.length === 0 && make("li", "quiet empty", "No change of primary is recorded.");
+  update(at("changes"), none, ...changes.map(record).reverse());
+  const event = (entry) => make("li", "", when(entry), make("div", "", make("b", "", entry.rule), note(entry.reason)));
+  update(at("history"), ...events.map(event).reverse());
 }
 
 function show(word) {
   heardAt = performance.now();
   if (word.starting) {
-    say(at("headline"), `${word.starting.patroni.name} is starting.`);
     say(at("scope"), word.starting.patroni.scope);
-    return;
+    return showOutdated(`${word.starting.patroni.name} is starting`);
   }
-  const { explain, cluster, status } = word;
-  showHealth(status, explain);
+  document.querySelector("main").classList.remove("stale");
+  const { explain } = word;
   say(at("scope"), explain.scope);
   const count = explain.members.length;
   const members = `${count} member${count === 1 ? "" : "s"}`;
   say(at("about"), `${members}, epoch ${explain.epoch}. As known to ${explain.name}.`);
   say(at("version"), `Matriarch ${word.version}`);
-  showAgreement(explain, cluster);
-  showMembers(explain, cluster, heardAt);
-  for (const member of status.members) {
-    const { connections, disk } = member;
-    const usage = [
-      connections && `${connections.used} of ${connections.limit} connections`,
-      disk && `${bytes(disk.limit - disk.used)} free`,
-    ];
-    if (rows.has(member.name)) say(rows.get(member.name).usage, usage.filter(Boolean).join("\n"));
-  }
-  showHistory(explain.events);
+  showHealth(word);
+  showConnect(word);
+  showSurvive(word);
+  showRestore(word);
+  showTopology(word);
+  showMembers(word, heardAt);
+  showChanges(explain);
+  showAgreement(word);
   draw();
+}
+
+function showOutdated(why) {
+  document.querySelector("main").classList.add("stale");
+  showHeadline("unknown", why, why);
+  update(at("conditions"));
+  say(at("reason"), "The information below is not current.");
 }
 
 function tellLink() {
@@ -336,7 +610,7 @@ function tellLink() {
   const lost = heardAt > 0 && age > PATIENCE_MS;
   at("link").className = `link ${lost ? "lost" : heardAt > 0 ? "live" : ""}`;
   say(at("link-text"), lost ? `no update for ${seconds(age)}` : heardAt > 0 ? "live" : "connecting");
-  document.querySelector("main").classList.toggle("stale", lost);
+  if (lost) showOutdated("this node sends no updates");
 }
 
 function listen() {
@@ -352,6 +626,12 @@ function listen() {
   };
 }
 
+// navigator.clipboard does not exist on a page that is served without TLS.
+at("copy").onclick = () => {
+  getSelection().selectAllChildren(at("url"));
+  if (document.execCommand("copy")) say(at("copy"), "Copied");
+  setTimeout(() => say(at("copy"), "Copy URL"), 2000);
+};
 setInterval(tellLink, 500);
 if (!matchMedia("(prefers-reduced-motion: reduce)").matches) {
   const turn = () => {

@@ -41,6 +41,14 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let headline = "document.getElementById('headline').textContent";
     let is = |name: &str| format!("{headline} === 'Healthy: {name} accepts writes.'");
     page.until("the primary's name", WAIT_LIMIT_S, &is(&primary));
+    let url = "document.getElementById('url').textContent.split(':5000').length === 4";
+    page.until("a URL with three proxies", WAIT_LIMIT_S, url);
+    let survived = "document.getElementById('survive').textContent.includes('Loss of any one member')";
+    page.until("the failure tolerance", WAIT_LIMIT_S, survived);
+    let backups = "document.getElementById('restore').textContent.includes('No backups are configured')";
+    page.until("the absence of backups", WAIT_LIMIT_S, backups);
+    let edges = "document.querySelectorAll('#topology .edge').length === 3";
+    page.until("the topology", WAIT_LIMIT_S, edges);
     let streaming = "[...document.querySelectorAll('#members .state')].filter(e => e.textContent === 'streaming').length === 2";
     page.until("two replicas that stream", WAIT_LIMIT_S, streaming);
     let usage = "[...document.querySelectorAll('#members .usage')].every(e => /connections\\n.* free/.test(e.textContent))";
@@ -65,9 +73,15 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
 
     cluster.nodes[old].kill_all();
     page.until(
+        "the severity with its cause",
+        WAIT_LIMIT_S,
+        &format!("{headline}.startsWith('Degraded: {primary} unreachable')"),
+    );
+    let reason = "document.getElementById('reason').textContent";
+    page.until(
         "another primary",
         WAIT_LIMIT_S,
-        &format!("/^Degraded: node. accepts writes/.test({headline}) && !{headline}.includes('{primary}')"),
+        &format!("/^node. accepts writes/.test({reason}) && !{reason}.startsWith('{primary}')"),
     );
     page.until(
         "the lost member's row",
@@ -77,11 +91,11 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let amber =
         "document.querySelector('.verdict.warn #conditions').textContent.includes('member-unreachable')";
     page.until("the condition, in amber", WAIT_LIMIT_S, amber);
-    let newest = "Number(/epoch (\\d+)/.exec(document.querySelector('#history li.now').textContent)[1])";
+    let record = "document.querySelector('#changes li').textContent";
     page.until(
-        "the change in the history",
+        "the record of the failover",
         WAIT_LIMIT_S,
-        &format!("{newest} > 1"),
+        &format!("/Failover from {primary} to node.Cause: .+Writes paused.+Acknowledged/.test({record})"),
     );
     keep("failover.png", &page.screenshot(1200, false));
     assert!(page.errors.is_empty(), "{:?}", page.errors);
