@@ -345,14 +345,27 @@ const PROMOTED: &str = "no recovery target specified";
 
 /// `GET /history`: one row for each timeline that ended. PostgreSQL's reason is followed by the rule that ended it.
 pub fn history_document(facts: &Facts) -> String {
-    dumps(&facts.state.timelines.iter().map(history_row).collect::<Vec<_>>())
+    dumps(
+        &facts
+            .state
+            .timelines
+            .iter()
+            .map(|promotion| history_row(facts, promotion))
+            .collect::<Vec<_>>(),
+    )
 }
 
-fn history_row(promotion: &Promotion) -> Value {
+fn history_row(facts: &Facts, promotion: &Promotion) -> Value {
+    let change = facts
+        .state
+        .change_of(promotion.epoch)
+        .and_then(|event| event.change.as_ref());
+    let loss = change.filter(|change| change.may_lose_commits);
+    let loss = loss.map_or_else(String::new, |change| format!("; {}", change.loss()));
     json!([
         promotion.parent.0,
         promotion.switch.0,
-        format!("{PROMOTED} ({})", promotion.rule),
+        format!("{PROMOTED} ({}){loss}", promotion.rule),
         iso_time(promotion.at_ms),
         promotion.member.as_str(),
     ])

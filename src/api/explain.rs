@@ -5,7 +5,8 @@
 use super::documents::{conditions, iso_time, trouble};
 use super::explain_sync;
 use super::responses::{
-    EventEntry, ExplainDocument, LeaseStatus, MemberStatus, PrimaryStatus, RaftSummary, RuleInForce,
+    ChangeEntry, EventEntry, ExplainDocument, LeaseStatus, MemberStatus, PrimaryStatus, RaftSummary,
+    RuleInForce,
 };
 use super::view::View;
 use super::wire::dumps;
@@ -61,6 +62,12 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         }),
         members,
         events: state.events.iter().skip(skipped).map(event).collect(),
+        changes: state
+            .events
+            .iter()
+            .skip(skipped)
+            .filter_map(|event| change(facts, event))
+            .collect(),
         procedures: state.running().map(procedure_line).collect(),
         trouble: trouble(facts, now),
         conditions: conditions(&health::assess(facts, now)),
@@ -95,18 +102,41 @@ fn primary(primacy: &Primacy) -> Option<PrimaryStatus> {
     })
 }
 
-fn event(event: &Event) -> EventEntry {
-    // Version 0.9.0 records the values of a change after a colon, and masks only some secrets in them.
-    let old = event.reason.split_once(" the dynamic configuration: ");
-    let reason = old.map_or(event.reason.clone(), |(start, _)| {
+fn change(facts: &Facts, event: &Event) -> Option<ChangeEntry> {
+    let mut change = event.change.clone()?;
+    change.cause = without_values(&change.cause);
+    // It enters the replicated state only with the next command.
+    let mut measured = facts
+        .members
+        .iter()
+        .filter_map(|aged| aged.report.monitoring.write_pause);
+    change.pause_ms = change
+        .pause_ms
+        .or_else(|| Some(measured.find(|(epoch, _)| *epoch == event.epoch)?.1));
+    Some(ChangeEntry {
+        at: iso_time(event.at_ms),
+        epoch: event.epoch.0,
+        title: event.title()?,
+        to: event.member.clone(),
+        change,
+    })
+}
+
+/// Version 0.9.0 records the values of a change after a colon, and masks only some secrets in them.
+fn without_values(reason: &str) -> String {
+    let old = reason.split_once(" the dynamic configuration: ");
+    old.map_or(reason.to_owned(), |(start, _)| {
         format!("{start} the dynamic configuration")
-    });
+    })
+}
+
+fn event(event: &Event) -> EventEntry {
     EventEntry {
         revision: event.revision,
         epoch: event.epoch.0,
         member: event.member.clone(),
         rule: event.rule.clone(),
-        reason,
+        reason: without_values(&event.reason),
         at: iso_time(event.at_ms),
     }
 }

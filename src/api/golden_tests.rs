@@ -410,6 +410,7 @@ fn no_unauthenticated_response_depends_on_a_secret() {
             rule: "configure".into(),
             reason: format!("an operator changed the dynamic configuration: app.key: (unset) -> {secret}"),
             at_ms: 0,
+            change: None,
         });
         let paths = "/config /patroni /cluster /history /explain /status /metrics /members /procedures /site";
         let replies = paths.split(' ').map(|path| ask("GET", path, Some(&facts)));

@@ -35,6 +35,9 @@ pub(crate) struct ExplainDocument {
     pub(crate) members: Vec<MemberStatus>,
     /// The newest last.
     pub(crate) events: Vec<EventEntry>,
+    /// One record for each change of primary, the newest last.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) changes: Vec<ChangeEntry>,
     /// One line for each running procedure.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) procedures: Vec<String>,
@@ -175,6 +178,21 @@ pub(crate) struct EventEntry {
     pub(crate) reason: String,
     /// ISO 8601, UTC.
     pub(crate) at: String,
+}
+
+/// A failover, a switchover or a restart of the primary.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ChangeEntry {
+    /// ISO 8601, UTC.
+    pub(crate) at: String,
+    pub(crate) epoch: u64,
+    /// Such as `failover from a to b`.
+    pub(crate) title: String,
+    /// The new primary.
+    pub(crate) to: Option<MemberName>,
+    #[serde(flatten)]
+    pub(crate) change: matriarch_core::cluster::PrimaryChange,
 }
 
 /// `GET /members`.

@@ -113,6 +113,7 @@ pub(crate) fn state() -> State {
             rule: "bootstrap".into(),
             reason: "all members are empty, node0 has the first name".into(),
             at_ms: 1_795_228_870_000,
+            change: None,
         }],
         config: r#"{"ttl":20,"loop_wait":2,"postgresql":{"parameters":{"max_connections":100}}}"#.into(),
         ttl_ms: 2_000,

@@ -44,10 +44,10 @@ impl std::fmt::Display for Exit {
         match *self {
             Self::Code(code) => write!(f, "exited with code {code}"),
             Self::Signal(signal) => match SIGNALS.iter().zip(1..).find(|(_, number)| *number == signal) {
-                Some((name, _)) => write!(f, "killed by signal {signal} (SIG{name})"),
-                None => write!(f, "killed by signal {signal}"),
+                Some((name, _)) => write!(f, "was killed by signal {signal} (SIG{name})"),
+                None => write!(f, "was killed by signal {signal}"),
             },
-            Self::GuardDied => f.write_str("its guard died"),
+            Self::GuardDied => f.write_str("ended because its guard process died"),
         }
     }
 }

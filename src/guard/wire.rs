@@ -201,7 +201,7 @@ mod tests {
         );
         assert_eq!(
             crate::state::exit_of(9).to_string(),
-            "killed by signal 9 (SIGKILL)"
+            "was killed by signal 9 (SIGKILL)"
         );
         assert_eq!(crate::state::exit_of(0x100).to_string(), "exited with code 1");
     }

@@ -93,7 +93,8 @@ pub async fn run(
                     tokio::task::yield_now().await;
                 }
                 Action::Log { rule, line, warns } => match rule {
-                    _ if warns => tracing::warn!("{line}"),
+                    Some(rule) if warns => tracing::warn!(rule, "{line}"),
+                    None if warns => tracing::warn!("{line}"),
                     Some(rule) => tracing::info!(rule, "{line}"),
                     None => tracing::info!("{line}"),
                 },

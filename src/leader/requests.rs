@@ -220,6 +220,7 @@ impl ClusterRequests {
                 },
                 rule: rule.to_owned(),
                 reason,
+                write_pauses: Vec::new(),
                 at_ms: clock::wall_ms(),
                 act: *act,
             };

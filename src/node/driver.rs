@@ -451,6 +451,7 @@ impl Driver {
             conditions,
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
+            write_pause: self.gap.measured,
             measurements: None,
             proxy_reaches_primary: parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
             pgbouncer: parts.pgbouncer.latest().summary(),

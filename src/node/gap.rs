@@ -1,7 +1,7 @@
 //! Measures how long the cluster had no primary before this node served: from the former primary's last sign of life to
 //! the opening of the gate here.
 
-use matriarch_core::cluster::{Epoch, EpochClaim, Facts, Moment, PostgresState, Role};
+use matriarch_core::cluster::{Epoch, Facts, Moment};
 
 /// Records which node serves when. Both ends are measured on this node's clock, so no clocks are compared. The beginning
 /// is known to within one report of the former primary, so a gap is never understated by more than `report_interval`.
@@ -10,7 +10,7 @@ pub(super) struct Gap {
     /// The newest epoch that was served, and when last.
     served: Option<(Epoch, Moment)>,
     /// The epoch in which this node opened its gate, and the gap before it, ms.
-    measured: Option<(Epoch, u64)>,
+    pub(super) measured: Option<(Epoch, u64)>,
 }
 
 impl Gap {
@@ -22,6 +22,7 @@ impl Gap {
                 && before < mine
             {
                 self.measured = Some((mine, now.since(at)));
+                log_change(facts, mine, now.since(at));
             }
             self.served = Some((mine, now));
         } else {
@@ -33,6 +34,19 @@ impl Gap {
     }
 }
 
+/// Writes the whole record of a change of primary to the new primary's log.
+fn log_change(facts: &Facts, epoch: Epoch, pause_ms: u64) -> Option<()> {
+    let mut event = facts.state.change_of(epoch)?.clone();
+    let change = event.change.as_mut()?;
+    change.pause_ms = Some(pause_ms);
+    if change.is_planned && !change.may_lose_commits {
+        tracing::info!("{}", event.describe_change()?);
+    } else {
+        tracing::warn!("{}", event.describe_change()?);
+    }
+    Some(())
+}
+
 /// The newest epoch that another node reports to serve, and when it did.
 fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment)> {
     let others = facts
@@ -40,15 +54,8 @@ fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment)> {
         .iter()
         .filter(|aged| *aged.report.member() != facts.me);
     let serving = others.filter_map(|aged| {
-        let postgres = aged.report.postgres.as_ref()?;
-        let serves = postgres.role == Role::Primary && postgres.state == PostgresState::Running;
-        match aged.report.epoch_claim {
-            EpochClaim::Holding { epoch } if serves => {
-                let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
-                Some((epoch, at))
-            }
-            _ => None,
-        }
+        let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
+        Some((aged.report.gate()?, at))
     });
     serving.max()
 }

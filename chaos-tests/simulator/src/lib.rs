@@ -338,6 +338,7 @@ fn initial_state(world: &World, config: &str) -> State {
             vote: Vote::default(),
             rule: "long-ago".to_owned(),
             reason: String::new(),
+            write_pauses: Vec::new(),
             at_ms: 0,
             act,
         };

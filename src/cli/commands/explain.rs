@@ -1,7 +1,7 @@
 //! `explain`: the rule in force and since when, who may be promoted, and why each other member may not.
 
 use super::explain_sync;
-use crate::api::responses::{EventEntry, ExplainDocument, MemberStatus};
+use crate::api::responses::{ChangeEntry, EventEntry, ExplainDocument, MemberStatus};
 use crate::cli::client::Client;
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
@@ -277,15 +277,22 @@ impl Explanation<'_> {
     }
 
     fn changes(&self) -> String {
-        let events = &self.here.events;
-        if events.is_empty() {
+        let newest = self.here.changes.iter().rev().take(CHANGES);
+        let mut lines: Vec<String> = newest.map(record).collect();
+        // The bootstrap has no record, and neither has what version 0.9.0 has applied.
+        let first = self.here.changes.first().map_or(u64::MAX, |entry| entry.epoch);
+        let earlier = self.here.events.iter().rev().filter(|event| event.epoch < first);
+        lines.extend(
+            earlier
+                .filter(|event| first == u64::MAX || event.member.is_some())
+                .map(change),
+        );
+        lines.truncate(CHANGES);
+        if lines.is_empty() {
             return String::new();
         }
-        let newest = events.iter().rev().take(CHANGES);
-        newest.fold(
-            format!("\n{}\n", self.style.bold("Recent changes of the primary")),
-            |output, event| output + "  " + &change(event) + "\n",
-        )
+        let title = self.style.bold("Recent changes of the primary");
+        format!("\n{title}\n  {}\n", lines.join("\n  "))
     }
 }
 
@@ -328,10 +335,27 @@ fn verdict(member: &MemberStatus, is_primary: bool) -> (&'static str, String) {
     (may, parts.join("; "))
 }
 
+fn record(entry: &ChangeEntry) -> String {
+    let change = &entry.change;
+    format!(
+        "{} UTC, epoch {}: {}\n    Cause:  {}\n    Effect: {}; {}",
+        whole_seconds(&entry.at),
+        entry.epoch,
+        entry.title,
+        change.cause,
+        change.pause(),
+        change.loss()
+    )
+}
+
+/// `history` has the rest.
+fn whole_seconds(at: &str) -> String {
+    at.get(..19).unwrap_or_default().replace('T', " ")
+}
+
 fn change(event: &EventEntry) -> String {
     let who = event.member.as_ref().map_or("no primary", MemberName::as_str);
-    // Whole seconds; `history` has the rest.
-    let at = event.at.get(..19).unwrap_or_default().replace('T', " ");
+    let at = whole_seconds(&event.at);
     format!(
         "{at} UTC, epoch {}: {who} (rule {}): {}",
         event.epoch, event.rule, event.reason

@@ -132,9 +132,13 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         ("Resources", &health.resources),
     ];
     for (name, answer) in answers {
+        let cause = answer
+            .cause
+            .as_ref()
+            .map_or_else(String::new, |cause| format!("{cause}\n{:22}", ""));
         let _ = writeln!(
             output,
-            "{name:<11} {} {}",
+            "{name:<11} {} {cause}{}",
             label(answer.status, 9),
             answer.summary
         );
@@ -191,13 +195,9 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
     output.push_str(&set_aside(&health.members));
     for alike in health.conditions.chunk_by(|one, next| one.hint == next.hint) {
         for condition in alike {
-            let member = condition
-                .member
-                .as_ref()
-                .map_or_else(String::new, |member| format!("{member}: "));
             let severity = label(condition.severity, 0);
             let code = condition.code.as_str();
-            let _ = write!(output, "\n{severity} [{code}] {member}{}", condition.message);
+            let _ = write!(output, "\n{severity} [{code}] {}", condition.statement());
         }
         output.extend(
             alike

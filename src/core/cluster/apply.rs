@@ -4,7 +4,7 @@
 use super::apply_check::check;
 use super::apply_switchover as switchover;
 use super::command::{Act, Command, Outcome, Vote};
-use super::history::{Event, Promotion};
+use super::history::{self, Promotion};
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
 use super::member::{Fitness, Member, MemberInfo};
 use super::pause::Pause;
@@ -50,9 +50,7 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
         return Outcome::Refused(format!("rule {} would violate an invariant: {why}", command.rule));
     }
     next.revision = state.revision.next();
-    if next.primacy != state.primacy {
-        record(&mut next, command);
-    }
+    history::record(state, &mut next, command);
     *state = next;
     Outcome::Applied(state.revision)
 }
@@ -808,19 +806,6 @@ fn set_ttl(state: &mut State, ttl_ms: u64) -> Result<(), Refusal> {
     state.wait_ttl_ms = state.wait_ttl_ms.max(state.ttl_ms).max(ttl_ms);
     state.ttl_ms = ttl_ms;
     Ok(())
-}
-
-fn record(state: &mut State, command: &Command) {
-    state.events.push(Event {
-        revision: state.revision.0,
-        epoch: state.epoch,
-        member: state.primacy.held().map(|(member, _)| member.clone()),
-        rule: command.rule.clone(),
-        reason: command.reason.clone(),
-        at_ms: command.at_ms,
-    });
-    let excess = state.events.len().saturating_sub(State::EVENTS);
-    state.events.drain(..excess);
 }
 
 #[cfg(test)]

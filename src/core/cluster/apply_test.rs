@@ -25,6 +25,7 @@ fn command(act: Act, expected: Option<Revision>) -> Command {
         vote: VOTE,
         rule: "test".to_owned(),
         reason: String::new(),
+        write_pauses: Vec::new(),
         at_ms: 0,
         act,
     }

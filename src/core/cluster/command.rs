@@ -40,6 +40,10 @@ pub struct Command {
     pub reason: String,
     /// Wall clock of the proposer, milliseconds since 1970; for people, and for [`super::State::impaired_at_ms`].
     pub at_ms: u64,
+    /// The write pauses that members have measured and that the history lacks, for people; see [`super::Monitoring::write_pause`]. They
+    /// have no command of their own, because version 0.9.0 could not apply it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub write_pauses: Vec<(Epoch, u64)>,
     /// The change.
     pub act: Act,
 }

@@ -218,6 +218,14 @@ impl Condition {
         }
     }
 
+    /// The member and the message.
+    pub fn statement(&self) -> String {
+        match &self.member {
+            Some(member) => format!("{member}: {}", self.message),
+            None => self.message.clone(),
+        }
+    }
+
     /// The same condition for this member.
     #[must_use]
     pub fn on(self, member: &MemberName) -> Self {
@@ -239,9 +247,6 @@ impl Condition {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(member) = &self.member {
-            write!(f, "{member}: ")?;
-        }
-        write!(f, "{}. Hint: {}", self.message, self.hint)
+        write!(f, "{}. Hint: {}", self.statement(), self.hint)
     }
 }

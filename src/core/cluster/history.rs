@@ -1,6 +1,9 @@
 //! The history of promotions and of other changes of primacy.
 
+use super::command::{Act, Command};
 use super::ids::{Epoch, Incarnation, MemberName};
+use super::primacy::Origin;
+use super::state::State;
 use super::wal::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +43,185 @@ pub struct Event {
     pub reason: String,
     /// Wall-clock time, milliseconds since 1970.
     pub at_ms: u64,
+    /// Set if a primary takes the place of an earlier one, or restarts. Version 0.9.0 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub change: Option<PrimaryChange>,
+}
+
+/// What an operator asks about a change of primary. No decision depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrimaryChange {
+    /// The former primary; the same member after a restart.
+    pub from: MemberName,
+    /// Whether an operator or a procedure has asked for it.
+    pub is_planned: bool,
+    /// What has started it.
+    pub cause: String,
+    /// Whether the new primary may lack commits that the former one has acknowledged.
+    pub may_lose_commits: bool,
+    /// For how long no primary accepted clients, milliseconds; `None` until the new primary has reported it, or if it could not measure it.
+    pub pause_ms: Option<u64>,
+}
+
+/// Why the switchover or failover in [`State::switchover`] was requested.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SwitchoverCause {
+    /// The rule that requested it.
+    pub rule: String,
+    /// Its reason.
+    pub reason: String,
+}
+
+impl Event {
+    /// The change in one line, such as `failover from a to b: ...; writes paused for 0.4 s; no acknowledged commit was lost`.
+    pub fn describe_change(&self) -> Option<String> {
+        let change = self.change.as_ref()?;
+        Some(format!(
+            "{}: {}; {}; {}",
+            self.title()?,
+            change.cause,
+            change.pause(),
+            change.loss()
+        ))
+    }
+
+    /// The kind of the change, and its members.
+    pub fn title(&self) -> Option<String> {
+        let (PrimaryChange { from, is_planned, .. }, to) = (self.change.as_ref()?, self.member.as_ref()?);
+        Some(match (from == to, is_planned) {
+            (true, true) => format!("restart of {to}"),
+            (true, false) => format!("unplanned restart of {to}"),
+            (false, true) => format!("switchover from {from} to {to}"),
+            (false, false) => format!("failover from {from} to {to}"),
+        })
+    }
+}
+
+impl PrimaryChange {
+    /// How long writes paused, for display.
+    pub fn pause(&self) -> String {
+        self.pause_ms
+            .map_or("the write pause was not measured".to_owned(), |ms| {
+                format!("no primary accepted writes for up to {:.1} s", ms as f64 / 1e3)
+            })
+    }
+
+    /// Whether commits could be lost, for display.
+    pub fn loss(&self) -> &'static str {
+        if self.may_lose_commits {
+            "acknowledged commits may have been lost"
+        } else {
+            "no acknowledged commit was lost"
+        }
+    }
+}
+
+/// Rules that promote a standby only if it has all WAL of the stopped primary.
+const COMPLETE: [&str; 2] = ["switchover", "promote-caught-up"];
+
+/// Adds what `command` has done to the history. It is called only for a command that changes the state otherwise, so the revisions are the
+/// same in every version.
+pub(super) fn record(old: &State, new: &mut State, command: &Command) {
+    let asked = |state: &State| state.switchover.as_ref().map(|switchover| switchover.asked);
+    if asked(new) != asked(old) {
+        new.switchover_cause = asked(new).map(|_| SwitchoverCause {
+            rule: command.rule.clone(),
+            reason: command.reason.clone(),
+        });
+    }
+    for (epoch, ms) in &command.write_pauses {
+        new.set_write_pause(*epoch, *ms);
+    }
+    if new.primacy == old.primacy {
+        return;
+    }
+    new.events.push(Event {
+        revision: new.revision.0,
+        epoch: new.epoch,
+        member: new.primacy.holder().cloned(),
+        rule: command.rule.clone(),
+        reason: command.reason.clone(),
+        at_ms: command.at_ms,
+        change: change(old, new, command),
+    });
+    let excess = new.events.len().saturating_sub(State::EVENTS);
+    new.events.drain(..excess);
+}
+
+fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> {
+    let (from, _) = old
+        .primacy
+        .last()
+        .filter(|_| new.epoch > old.epoch && new.primacy.held().is_some())?;
+    let (origin, _) = new.primacy.origin().filter(|_| !new.primacy.is_standby())?;
+    let begun = old.switchover.as_ref().filter(|asked| asked.under_way.is_some());
+    let requested = old.switchover_cause.as_ref().filter(|_| begun.is_some());
+    let fence = old.events.last().filter(|event| event.member.is_none());
+    let is_procedure = matches!(
+        command.act,
+        Act::Procedure { .. } | Act::Restore { .. } | Act::ChangeVersion { .. }
+    );
+    let is_planned = match (begun, requested) {
+        (Some(asked), Some(cause)) => {
+            !asked.failover && cause.rule != super::IMPAIRED_RULE && fence.is_none()
+        }
+        _ => is_procedure || command.rule == "restart-requested" || old.primacy.is_standby(),
+    };
+    let may_lose_commits = match origin {
+        _ if new.last_restore().is_some_and(|last| last.epoch == new.epoch) => true,
+        // Without a token, the end of the other cluster's WAL is unknown.
+        _ if old.primacy.is_standby() => old.inherited_wal.is_none(),
+        Origin::Promotion if COMPLETE.contains(&command.rule.as_str()) => false,
+        Origin::Promotion => !old.sync.is_on() || begun.is_some_and(|asked| asked.accept_loss),
+        _ => false,
+    };
+    let causes = [
+        requested.map(|cause| &cause.reason),
+        fence.map(|event| &event.reason),
+    ];
+    // The reason of a fence ends with the step that it takes.
+    let causes = causes
+        .into_iter()
+        .flatten()
+        .filter_map(|reason| reason.split("; disconnecting").next());
+    let causes: Vec<&str> = causes.collect();
+    Some(PrimaryChange {
+        from: from.clone(),
+        is_planned,
+        cause: if causes.is_empty() {
+            command.reason.clone()
+        } else {
+            causes.join("; ")
+        },
+        may_lose_commits,
+        pause_ms: None,
+    })
+}
+
+impl State {
+    /// The change of primary with which this epoch began.
+    pub fn change_of(&self, epoch: Epoch) -> Option<&Event> {
+        let earlier = self.events.iter().rev().take_while(|event| event.epoch >= epoch);
+        earlier
+            .filter(|event| event.change.is_some())
+            .find(|event| event.epoch == epoch)
+    }
+
+    fn set_write_pause(&mut self, epoch: Epoch, ms: u64) {
+        let events = self
+            .events
+            .iter_mut()
+            .rev()
+            .take_while(|event| event.epoch >= epoch);
+        if let Some(change) = events
+            .filter(|event| event.epoch == epoch)
+            .find_map(|event| event.change.as_mut())
+        {
+            change.pause_ms = Some(ms);
+        }
+    }
 }
 
 /// A timeline, and what distinguishes it from others with the same ID. The data directory records the last one that it has reached.

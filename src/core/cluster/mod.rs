@@ -52,7 +52,7 @@ pub use condition::{Code, Condition, Severity, Topic};
 pub use copies::{CopyId, CopyKind, DataMove};
 pub use error::{Failure, Refusal};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
-pub use history::{Event, Lineage, Promotion};
+pub use history::{Event, Lineage, PrimaryChange, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,

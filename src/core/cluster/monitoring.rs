@@ -2,7 +2,7 @@
 
 use super::backup::RepositoryStatus;
 use super::condition::Condition;
-use super::ids::{MemberName, Revision};
+use super::ids::{Epoch, MemberName, Revision};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,9 @@ pub struct Monitoring {
     pub round_trips_ms: BTreeMap<u64, u64>,
     /// The longest one that the node's Raft timings sustain, milliseconds.
     pub round_trip_limit_ms: Option<u64>,
+    /// The last epoch in which it began to accept clients, and for how many milliseconds it had seen no primary accept them before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_pause: Option<(Epoch, u64)>,
 }
 
 impl Monitoring {

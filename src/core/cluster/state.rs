@@ -1,7 +1,7 @@
 //! The replicated state: decisions only; no clock reading, no observation, nothing that can be derived.
 
 use super::backup::BackupRecord;
-use super::history::{Event, Lineage, Promotion};
+use super::history::{Event, Lineage, Promotion, SwitchoverCause};
 use super::ids::{Epoch, MemberName, Revision};
 use super::member::Member;
 use super::pause::Pause;
@@ -95,6 +95,9 @@ pub struct State {
     /// The id of the last switchover or failover and why it was canceled, if it was.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canceled_switchover: Option<(Revision, String)>,
+    /// Why `switchover` was requested, for the history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub switchover_cause: Option<SwitchoverCause>,
 }
 
 impl State {

@@ -213,6 +213,14 @@ impl State {
         if let Some(member) = self.members.get_mut(me) {
             member.fitness = Fitness::Fit;
         }
+        let reason = format!("an operator abandoned the other members and recovered the cluster from {me}");
+        let change = self.primacy.last().map(|(from, _)| super::PrimaryChange {
+            from: from.clone(),
+            cause: reason.clone(),
+            // The other members may have elected a primary without this one.
+            may_lose_commits: true,
+            ..Default::default()
+        });
         self.epoch = self.epoch.next();
         let timeline = if origin == Origin::Promotion {
             self.reserved = self.reserved.next();
@@ -231,8 +239,9 @@ impl State {
             epoch: self.epoch,
             member: Some(me.clone()),
             rule: RULE.to_owned(),
-            reason: format!("an operator abandoned the other members and recovered the cluster from {me}"),
+            reason,
             at_ms,
+            change,
         });
     }
 }

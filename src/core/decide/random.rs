@@ -195,6 +195,7 @@ pub(crate) fn apply_act(scenario: &mut Scenario, rule: &str, act: crate::cluster
         vote,
         rule: rule.to_owned(),
         reason: String::new(),
+        write_pauses: Vec::new(),
         at_ms: 0,
         act,
     };

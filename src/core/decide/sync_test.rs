@@ -54,6 +54,7 @@ fn agree(state: &mut State, act: Act) {
         vote,
         rule: String::new(),
         reason: String::new(),
+        write_pauses: Vec::new(),
         at_ms: 0,
         act,
     };

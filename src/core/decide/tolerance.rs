@@ -88,6 +88,7 @@ pub fn outage_without(
                 vote,
                 rule: String::new(),
                 reason,
+                write_pauses: Vec::new(),
                 at_ms: 0,
                 act,
             },

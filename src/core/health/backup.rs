@@ -20,6 +20,9 @@ pub struct BackupHealth {
     /// Until `matriarch backup resume`: what a cluster that was created from a backup has recovered, for display.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    /// Whether the repository could be read; otherwise the absence of a time means nothing.
+    #[serde(default)]
+    pub is_read: bool,
     /// When the newest usable backup ended.
     pub last_backup_ms: Option<u64>,
     /// The earliest time from which the archive leads to the present.
@@ -294,6 +297,7 @@ pub(super) fn summary(evidence: &Evidence<'_>) -> Option<BackupHealth> {
             })
         }),
         origin: first.origin.as_ref().map(describe),
+        is_read: first.read_ms.is_some() && first.error.is_none(),
         last_backup_ms: first.last.as_ref().map(|(_, at_ms)| *at_ms),
         recoverable_from_ms: window(first),
         tested_ms: tested(first).map(|tested| tested.at_ms),

@@ -39,7 +39,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         let names = list(cut_off.map(|report| report.member()));
         if !names.is_empty() {
             let text = format!(
-                "it is running, but its Raft port {} cannot be reached from {names}",
+                "it has reported recently, but its Raft port {} cannot be reached from {names}",
                 voter.info.raft_addr
             );
             found.push(Condition::new(Code::RaftLinkDown, text).on(voter.member()));

@@ -38,6 +38,9 @@ pub struct Health {
     pub status: Severity,
     /// Whether the node is in contact with the Raft leader; otherwise it knows only itself.
     pub is_current: bool,
+    /// Whether this is a standby cluster.
+    #[serde(default)]
+    pub is_standby_cluster: bool,
     /// Can clients write now?
     pub writes: Answer,
     /// Which further failure would the cluster survive?
@@ -58,6 +61,9 @@ pub struct Health {
     pub backups: Option<BackupHealth>,
     /// The virtual IP and its holder, for display; `None` if no reachable member has one configured.
     pub vip: Option<String>,
+    /// That address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vip_address: Option<core::net::IpAddr>,
     /// All members, by name.
     pub members: Vec<MemberHealth>,
     /// The sites of the members, by name.
@@ -74,6 +80,9 @@ pub struct Answer {
     pub status: Severity,
     /// One line for display.
     pub summary: String,
+    /// The condition that determines `status`, unless `summary` is about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
 }
 
 /// One member; values that are not known are `None`.
@@ -94,6 +103,15 @@ pub struct MemberHealth {
     /// Whether it reports a built-in proxy.
     #[serde(default)]
     pub has_proxy: bool,
+    /// Where that proxy accepts writing clients, as `host:port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Whether it monitors a PgBouncer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pgbouncer: bool,
+    /// Its site.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The space of its fullest file system, bytes.
     pub disk: Option<Usage>,
     /// Whether the cluster would keep working without it.
@@ -141,6 +159,11 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
             .unwrap_or(Severity::Ok)
     };
     let answer = |topic: Topic, summary: String| Answer {
+        cause: found
+            .iter()
+            .find(|condition| [topic, Topic::All].contains(&condition.code.topic()))
+            .filter(|condition| evidence.is_current && !summary.contains(&condition.message))
+            .map(Condition::statement),
         status: match worst(&|of| of == topic || of == Topic::All) {
             Severity::Ok if !evidence.covers(topic) || topic == Topic::Failover && doubt.is_some() => {
                 Severity::Unknown
@@ -159,6 +182,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         name: facts.me.clone(),
         status: worst(&|_| true),
         is_current: evidence.is_current,
+        is_standby_cluster: facts.state.primacy.is_standby(),
         writes: answer(Topic::Writes, writes::summary(&evidence, &found)),
         failover: answer(Topic::Failover, failover::summary(&outages, doubt)),
         durability: answer(Topic::Durability, durability::summary(&evidence)),
@@ -168,6 +192,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         archive: durability::archive_summary(&evidence),
         backups: backup::summary(&evidence),
         vip: writes::vip_summary(&evidence),
+        vip_address: writes::vip(&evidence).map(|(address, _)| address),
         members: members
             .map(|name| evidence.member(name, outages.get(name).filter(is_known)))
             .collect(),
@@ -287,6 +312,9 @@ impl<'a> Evidence<'a> {
                 .zip(self.leader())
                 .and_then(|(report, leader)| sites::round_trip_ms(report, leader)),
             has_proxy: report.is_some_and(|report| report.proxy.is_some()),
+            proxy: report.and_then(|report| Some(report.proxy.as_ref()?.to_string())),
+            has_pgbouncer: report.is_some_and(|report| report.monitoring.pgbouncer.is_some()),
+            site: state.site(name).map(str::to_owned),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
             self_tests: report.and_then(|report| report.self_tests.clone()),

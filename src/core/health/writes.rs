@@ -121,7 +121,7 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
 }
 
 /// The virtual IP, and the reachable members that have it.
-fn vip<'a>(evidence: &Evidence<'a>) -> Option<(IpAddr, Vec<&'a MemberName>)> {
+pub(super) fn vip<'a>(evidence: &Evidence<'a>) -> Option<(IpAddr, Vec<&'a MemberName>)> {
     let all = || {
         evidence
             .reports

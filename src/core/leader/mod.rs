@@ -182,6 +182,7 @@ impl Core {
                     vote: evaluation.vote,
                     rule: evaluation.rule.to_owned(),
                     reason,
+                    write_pauses: evaluation.write_pauses.clone(),
                     at_ms: observation.wall_ms,
                     act,
                 })));
@@ -248,10 +249,13 @@ impl Core {
         line.map(|line| Action::Log {
             rule: proposes.then_some(rule),
             line,
-            warns: matches!(
-                evaluation.verdict,
-                Verdict::Propose(Act::CancelSwitchover { .. }, _)
-            ),
+            warns: match &evaluation.verdict {
+                Verdict::Propose(Act::CancelSwitchover { .. } | Act::Fence { .. }, _) => true,
+                Verdict::Propose(Act::Promote { .. } | Act::Elect { .. } | Act::Restart { .. }, _) => {
+                    ![rules::SWITCHOVER, "restart-requested", "standby-cluster"].contains(&rule)
+                }
+                _ => proposes && rule == crate::cluster::IMPAIRED_RULE,
+            },
         })
     }
 
@@ -377,6 +381,7 @@ mod tests {
             calm: true,
             changes_in_ms: None,
             leader_costs: Default::default(),
+            write_pauses: Vec::new(),
         }
     }
 

@@ -212,6 +212,8 @@ pub struct Evaluation {
     pub changes_in_ms: Option<u64>,
     /// See [`sites::leader_costs`].
     pub leader_costs: BTreeMap<u64, u64>,
+    /// See [`crate::cluster::Command::write_pauses`].
+    pub write_pauses: Vec<(Epoch, u64)>,
 }
 
 impl MemberReports {
@@ -535,7 +537,16 @@ impl MemberReports {
         if is_late {
             inner.late_at = now;
         }
+        let is_missing = |(epoch, _): &(Epoch, u64)| {
+            let change = state.change_of(*epoch).and_then(|event| event.change.as_ref());
+            change.is_some_and(|change| change.pause_ms.is_none())
+        };
+        let measured = inner
+            .reports
+            .values()
+            .filter_map(|received| received.report.monitoring.write_pause);
         Some(Evaluation {
+            write_pauses: measured.filter(is_missing).collect(),
             rule,
             verdict,
             vote,

@@ -94,6 +94,7 @@ impl TestLeader {
             vote: evaluation.vote,
             rule: evaluation.rule.to_owned(),
             reason,
+            write_pauses: Vec::new(),
             at_ms: 0,
             act,
         };

@@ -192,7 +192,7 @@ impl Health {
         let backoff_ms = CRASH_BACKOFF.pause_ms(u32::try_from(further).unwrap_or(u32::MAX));
         (now.since(*last) < backoff_ms).then(|| {
             format!(
-                "PostgreSQL exited unexpectedly {} times within a minute (last exit: {})",
+                "PostgreSQL exited unexpectedly {} times within a minute (the last time, it {})",
                 self.ends.len(),
                 self.last_end
             )
@@ -251,7 +251,7 @@ mod tests {
         let why = health.stuck(at(2_100)).unwrap();
         assert_eq!(
             why,
-            "PostgreSQL exited unexpectedly 3 times within a minute (last exit: was killed by signal 6)"
+            "PostgreSQL exited unexpectedly 3 times within a minute (the last time, it was killed by signal 6)"
         );
         assert_eq!(
             health.stuck(at(2_000 + CRASH_BACKOFF.first_ms + 100)),

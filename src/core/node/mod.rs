@@ -577,8 +577,18 @@ impl Core {
             && let Some(epoch) = self.role.epoch()
         {
             let exit = observed.last_exit();
-            let trouble = self.server.trouble.clone();
-            let why = trouble.unwrap_or_else(|| format!("PostgreSQL {exit}"));
+            // An operation that fails because the server is dying is not the cause.
+            let was_killed = self.server.ending == PostmasterEnd::Unasked
+                && matches!(observed.guard.last_exit, Some(Exit::Signal(_) | Exit::GuardDied));
+            let why = match self.server.trouble.clone().filter(|_| !was_killed) {
+                Some(trouble) => trouble,
+                None if observed.guard.fenced == Some(epoch)
+                    && observed.now >= decide::lease::stop_at(observed.lease.until) =>
+                {
+                    "the guard stopped PostgreSQL because its lease was not renewed".to_owned()
+                }
+                None => format!("PostgreSQL {exit}"),
+            };
             self.data.set_end(None, observed.now);
             self.actions.push(Action::Disarm);
             self.end_epoch(epoch, why);
