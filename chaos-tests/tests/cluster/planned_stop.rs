@@ -10,7 +10,11 @@ const WRITE: &str =
     "BEGIN; LOCK held; COMMIT; INSERT INTO bulk SELECT repeat('x', 1000) FROM generate_series(1, 40000)";
 
 async fn start() -> (TestCluster, usize, [usize; 2]) {
-    let mut options = Options::synchronous("quorum").with("switchover_grace: 3");
+    start_with(Options::synchronous("quorum")).await
+}
+
+async fn start_with(options: Options) -> (TestCluster, usize, [usize; 2]) {
+    let mut options = options.with("switchover_grace: 3");
     options.parameters = vec!["max_standby_streaming_delay: -1"];
     options.shared_parameters.push("wal_level: logical");
     let cluster = TestCluster::start(3, options).await;
@@ -216,4 +220,24 @@ async fn neither_a_session_that_does_not_end_nor_the_archiver_prolongs_the_pause
         node.log()
     );
     assert_eq!(cluster.await_converged(RETURN_S).await, to);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failback_waits_for_the_replay_of_its_candidate() {
+    let mut options = Options::synchronous("quorum");
+    options.sites = &["a", "b", "c"];
+    let (cluster, old, [to, _]) = start_with(options).await;
+    let clients = Clients::start(&cluster).await;
+    let _readers = block_replay(&cluster, old).await;
+    let since = matriarch_base::clock::boot_ns();
+    let failback = format!(
+        r#"{{"preferred_site": "{}", "failback_after": 1}}"#,
+        ["a", "b", "c"][to]
+    );
+    cluster.configure(old, &failback).await;
+    cluster.await_primary(RETURN_S, |node| node == to).await;
+    assert_unblocked_before(&cluster, old, "stopping PostgreSQL for the switchover");
+    let (verdict, writes) = clients.verify(&cluster).await;
+    verdict.assert_nothing_lost();
+    eprintln!("gap {:.2} s", oracle::gap_s(&writes, since));
 }
