@@ -5,10 +5,10 @@ use crate::restore::{await_idle, entries, query_copy, run};
 use crate::restore_cluster::start;
 use crate::{FAILOVER_S, RETURN_S, SWITCH_SEGMENT};
 use jiff::Timestamp;
-use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::cluster::{chown_to_postgres, postgres_ids};
 use matriarch_chaos::disk::{self, Disk};
 use matriarch_chaos::node::Node;
-use matriarch_chaos::plain::has_pgbackrest;
+use matriarch_chaos::plain::{self, has_pgbackrest};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster};
 use matriarch_core::cluster::Code;
 use std::os::unix::fs::FileExt;
@@ -125,6 +125,59 @@ async fn damaged_or_missing_wal_shortens_the_window_whether_a_test_or_a_restore_
         .until("a new window", RETURN_S, async || window().await > Some(whole))
         .await;
     assert_eq!(side_copy(&cluster, 0, &["--to", "latest"]).await, "20000");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_whose_directory_is_gone_does_not_count() {
+    if !has_pgbackrest() {
+        return;
+    }
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    cluster.use_repository(None);
+    start(&mut cluster).await;
+    let oldest = entries(&cluster.dir().join("repository/backup/main"), |name| {
+        name.ends_with('F')
+    })
+    .remove(0);
+    for command in ["backup now", "backup now --full", "backup verify"] {
+        cluster.nodes[0].command(command).await;
+    }
+    std::fs::remove_dir_all(oldest).unwrap();
+    cluster.nodes[0].command("backup verify").await;
+    let status = await_condition(&cluster, 0, 1, Code::BackupDamaged).await;
+    assert!(status.contains("and 1 other"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_recovered_from_a_stanza_that_was_upgraded_after_its_last_backup() {
+    if !has_pgbackrest() {
+        return;
+    }
+    let mut lost = TestCluster::new(1, Options::long_lease());
+    lost.use_repository(None);
+    start(&mut lost).await;
+    lost.sql("CREATE TABLE t AS SELECT 1 AS id").await;
+    archive(&lost, &lost.dir().join("repository")).await;
+    lost.nodes[0].kill_all();
+    let location = copy_repository(&lost);
+    chown_to_postgres(lost.dir());
+    let script = "\"$0/initdb\" --no-sync new && pgbackrest --no-config --stanza=main --repo1-path=$PWD/copy --pg1-path=$PWD/new \
+        --lock-path=$PWD/lock --log-level-file=off --no-online stanza-upgrade";
+    let mut shell = tokio::process::Command::new("sh");
+    shell
+        .args(["-c", script])
+        .arg(plain::bin_dir())
+        .current_dir(lost.dir());
+    if let Some((uid, gid)) = postgres_ids() {
+        shell.uid(uid.as_raw()).gid(gid.as_raw());
+    }
+    let output = shell.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let single = from_backup(&location, "  from_backup: latest\n");
+    single.await_converged(STARTUP_S).await;
+    assert_eq!(single.sql(COUNT).await, "1");
+    assert!(single.nodes[0].log().contains("precedes the cutover or rollback"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -182,7 +182,7 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
         add(
             Code::BackupDamaged,
             format!(
-                "the repository has damaged files, so some earlier times cannot be recovered: {kind} {newest}{}",
+                "the repository has damaged or missing files, so some earlier times cannot be recovered: {kind} {newest}{}",
                 more.unwrap_or_default()
             ),
         );

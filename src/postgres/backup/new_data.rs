@@ -184,12 +184,12 @@ impl Repository {
         self.check_version(self.postgres.version().major).await?;
         let name = self.identity();
         let major = self.postgres.version().major.to_string();
-        let stanza = self.stanza().await?.ok_or_else(|| {
+        let stanza = self.stanza_for(Some(target)).await?.ok_or_else(|| {
             permanent!("{name} has no backups. Hint: check backup.repository and backup.stanza")
         })?;
         if let Some(theirs) = stanza.archive.split('-').next().filter(|theirs| *theirs != major) {
             return Err(permanent!(
-                "{name} has backups of PostgreSQL {theirs}, not {major}. Hint: set postgresql.bin_dir"
+                "the backup to restore from {name} is of PostgreSQL {theirs}, not {major}. Hint: set postgresql.bin_dir"
             ));
         }
         self.make_control_file(stanza.system_id).await?;
@@ -259,6 +259,13 @@ impl Repository {
         timeline: Option<Timeline>,
     ) -> Result<RestoredBackup, Failure> {
         let (stanza, mut catalog, Located { mut backup, target }) = self.source(wanted, timeline).await?;
+        if stanza.is_superseded {
+            tracing::warn!(
+                "backup {} precedes the cutover or rollback of a major upgrade, so recovery ends there at the latest. Hint: set another \
+                 backup.stanza before you run `matriarch backup resume`",
+                backup.label
+            );
+        }
         let (mut portable, mut missing) = stanza.parameters.clone().unwrap_or_default().split();
         let setup = self.postgres.setup();
         if setup.config_dir != setup.data_dir || setup.custom_conf.is_some() {

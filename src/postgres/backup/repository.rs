@@ -60,6 +60,8 @@ pub struct Repository {
 pub struct Stanza {
     /// The system identifier of the database cluster that archives to it.
     pub system_id: u64,
+    /// Whether another one has taken its place, in the cutover or rollback of a major upgrade; see [`Repository::stanza_for`].
+    pub(super) is_superseded: bool,
     /// The name of that cluster's WAL archive.
     pub(super) archive: String,
     /// The size of its WAL segments, as far as the names in its backups show, bytes.
@@ -309,10 +311,44 @@ impl Repository {
 
     /// Reads the stanza; `None` if the repository could be read and does not have it.
     pub async fn stanza(&self) -> Result<Option<Stanza>, Failure> {
+        self.stanza_for(None).await
+    }
+
+    /// With a target, reads it as of the last database cluster that has a backup before that target, which need not be the current one.
+    pub(super) async fn stanza_for(
+        &self,
+        target: Option<&RecoveryTarget>,
+    ) -> Result<Option<Stanza>, Failure> {
         let this = self.clone();
         if let Err(why) = files::run_blocking(move || this.copy_control_file()).await {
             tracing::debug!("{why}");
         }
+        let Some(info) = self.info().await? else {
+            return Ok(None);
+        };
+        // pgBackRest lists a backup whose files are gone. The directories are listed second, so only expiry can cause a difference.
+        let mut present = BTreeSet::new();
+        let list = self
+            .command("repo-ls", SHORT)
+            .arg(format!("backup/{}", self.config.stanza));
+        self.run(list, |name| present.extend([name.to_owned()])).await?;
+        let mut damaged = incomplete(&info, &present);
+        if !damaged.is_empty() {
+            let again = self.info().await?.unwrap_or_default();
+            damaged = &damaged & &incomplete(&again, &present);
+        }
+        damaged.extend(self.damaged.iter().cloned());
+        let stanza = parse_stanza(&info, &damaged, target);
+        stanza.map(Some).ok_or_else(|| {
+            permanent!(
+                "could not parse the output of `pgbackrest info` for {}",
+                self.identity()
+            )
+        })
+    }
+
+    /// The stanza's part of `pgbackrest info`.
+    async fn info(&self) -> Result<Option<Value>, Failure> {
         let text = self
             .output(self.command("info", SHORT).arg("--output=json"))
             .await?;
@@ -324,9 +360,7 @@ impl Repository {
         match number(info, "/status/code") {
             // The stanza has no directory, or no data.
             Some(1 | 3) => Ok(None),
-            Some(0 | 2) => parse_stanza(info, &self.damaged)
-                .map(Some)
-                .ok_or_else(|| permanent!("could not parse the output of `pgbackrest info` for {name}")),
+            Some(0 | 2) => Ok(Some(info.clone())),
             _ if ["CryptoError", "FormatError", "Salted__"]
                 .iter()
                 .any(|error| text.contains(error)) =>
@@ -356,7 +390,18 @@ impl Repository {
             "stanza-create"
         };
         let _writing = tokio::time::timeout(SHORT, WRITING.lock()).await;
-        self.run(self.connected(name, SHORT).await?, |_| ()).await
+        // Asynchronous archiving holds a lock that this command needs, until it has failed for lack of the stanza.
+        const LOCKED: Backoff = Backoff::new(100, 2_000);
+        let mut attempts = 0;
+        loop {
+            match self.run(self.connected(name, SHORT).await?, |_| ()).await {
+                Err(why) if attempts < 8 && why.to_string().contains("[050]") => {
+                    tokio::time::sleep(Duration::from_millis(LOCKED.pause_ms(attempts))).await;
+                    attempts += 1;
+                }
+                done => return done,
+            }
+        }
     }
 
     /// Lists the WAL archive, as seen along this timeline.
@@ -826,12 +871,39 @@ fn number(value: &Value, pointer: &str) -> Option<u64> {
     value.pointer(pointer)?.as_u64()
 }
 
-fn parse_stanza(info: &Value, damaged: &BTreeSet<String>) -> Option<Stanza> {
-    let current = info
-        .get("db")?
-        .as_array()?
-        .iter()
-        .max_by_key(|database| number(database, "/id"))?;
+fn items<'a>(value: &'a Value, key: &str) -> impl DoubleEndedIterator<Item = &'a Value> + use<'a> {
+    value.get(key).and_then(Value::as_array).into_iter().flatten()
+}
+
+/// The labels of the backups whose own directory, or that of a backup that they depend on, is not `present`.
+fn incomplete(info: &Value, present: &BTreeSet<String>) -> BTreeSet<String> {
+    let is_incomplete = |backup: &&Value| {
+        let mut needed = items(backup, "reference")
+            .filter_map(Value::as_str)
+            .chain([text(backup, "/label")]);
+        needed.any(|label| !present.contains(label))
+    };
+    items(info, "backup")
+        .filter(is_incomplete)
+        .map(|backup| text(backup, "/label").to_owned())
+        .collect()
+}
+
+fn parse_stanza(info: &Value, damaged: &BTreeSet<String>, target: Option<&RecoveryTarget>) -> Option<Stanza> {
+    let newest = items(info, "db").max_by_key(|database| number(database, "/id"))?;
+    let precedes = |backup: &&Value| match target {
+        Some(RecoveryTarget::Time(us)) => {
+            number(backup, "/timestamp/stop").is_some_and(|s| s.cast_signed() < us / 1_000_000)
+        }
+        _ => target.is_some(),
+    };
+    let wanted = items(info, "backup")
+        .filter(precedes)
+        .filter_map(|backup| number(backup, "/database/id"))
+        .max();
+    let current = items(info, "db")
+        .find(|database| wanted.is_some() && number(database, "/id") == wanted)
+        .unwrap_or(newest);
     let id = number(current, "/id")?;
     let backups = info.get("backup")?.as_array()?.iter();
     let backups = backups.map(|backup| {
@@ -840,13 +912,7 @@ fn parse_stanza(info: &Value, damaged: &BTreeSet<String>) -> Option<Stanza> {
             number(backup, "/database/id")? == id,
         ))
     });
-    let own = || {
-        info.get("backup")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-            .filter(|backup| number(backup, "/database/id") == Some(id))
-    };
+    let own = || items(info, "backup").filter(|backup| number(backup, "/database/id") == Some(id));
     let fits = |size: &u64| {
         let is_in = |backup: &Value, at: Lsn| matches!(WalFile::parse(text(backup, "/archive/start"), *size), Some(WalFile::Segment(_, start)) if (start.0..start.0 + size).contains(&at.0));
         own().all(|backup| {
@@ -869,6 +935,7 @@ fn parse_stanza(info: &Value, damaged: &BTreeSet<String>) -> Option<Stanza> {
             .rev()
             .find_map(|backup| serde_json::from_str(&saved(backup, PARAMETERS)?).ok()),
         system_id: number(current, "/system-id")?,
+        is_superseded: current != newest,
         archive: format!("{}-{id}", text(current, "/version")),
         backups: backups.collect::<Option<_>>()?,
     })

@@ -350,7 +350,7 @@ impl Catalog {
         let reach = self.reach(backup.wal.start);
         if reach < self.end_for(target) || self.damaged.contains(&self.segment_name(reach)) {
             permanent!(
-                "could not reach {target}: {}. Hint: choose a target before LSN {reach}, or after the end of a later backup",
+                "could not reach {target}: {}. Hint: choose a target before LSN {reach}, or after the end of a later backup; if there is a second repository, try it with --repo",
                 self.lacks(&self.segment_name(reach))
             )
         } else if *target == RecoveryTarget::Latest {
