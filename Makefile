@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: help demo test test-full test-long test-versions test-compat test-drivers test-watchdog check lint release deb rpm tarball
+.PHONY: help demo test test-full test-long test-versions test-compat test-drivers test-watchdog test-ansible check lint release deb rpm tarball
 .PHONY: bench bench-all bench-sites chaos chaos-sim soak harness prepare
 
 # MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
@@ -84,6 +84,12 @@ test-drivers: prepare
 test-watchdog: prepare
 	$(call build_daemon,integration)
 	$(call daemon,integration) chaos-tests/watchdog/run $(ONLY)
+
+## Test the role in configs/ansible on three containers with systemd: installation, updates under load, refusals and a reboot. Requires root,
+## Debian, and the packages ansible-core, systemd-container and debootstrap. ONLY=cluster or ONLY=witness selects one scenario.
+test-ansible: prepare
+	$(call build_daemon,integration)
+	$(call daemon,integration) chaos-tests/ansible/run $(ONLY)
 
 ## Build all three packages of the checked-out commit, and their checksums, in target/release-VERSION.
 release:

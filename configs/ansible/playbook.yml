@@ -1,0 +1,4 @@
+- name: Install or update a Matriarch cluster
+  hosts: matriarch
+  become: true
+  roles: [matriarch]
