@@ -146,6 +146,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         resources::check_member(&evidence, report, &mut own);
         found.extend(own.into_iter().map(|condition| condition.on(name)));
     }
+    writes::check_poolers(&evidence, &mut found);
     let outages = failover::predict(&evidence, &mut found);
     let (failover_ms, failover_time) = failover::predict_time(&evidence, &mut found).unzip();
     found.sort_by_key(|condition| (Reverse(condition.severity), condition.code));

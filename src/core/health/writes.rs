@@ -66,6 +66,21 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     found.extend(unreachable_vip(evidence));
 }
 
+/// Clients can use another member's PgBouncer only while there is one.
+pub(super) fn check_poolers(evidence: &Evidence<'_>, found: &mut [Condition]) {
+    let mut down: Vec<_> = found
+        .iter_mut()
+        .filter(|it| it.code == Code::PgbouncerDown)
+        .collect();
+    let mut pooled = evidence
+        .reports
+        .iter()
+        .filter(|(_, report)| report.monitoring.pgbouncer.is_some());
+    if pooled.all(|(name, _)| down.iter().any(|it| it.member.as_ref() == Some(name))) {
+        down.iter_mut().for_each(|it| it.severity = Severity::Critical);
+    }
+}
+
 /// A link can have a carrier and pass no traffic. If only one member notices that, it may be its own link.
 fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
     let (address, holders) = vip(evidence)?;
