@@ -268,7 +268,15 @@ async fn attach_guard(
                 let _ = guard.quit().await;
                 return Err(why);
             }
+        } else if PostgresOps::check(config, section).is_ok_and(|postgres| postgres.conf().is_patronis()) {
+            let _ = guard.quit().await;
+            return Err(DaemonError::Node(NodeError::Unfit(Unfit::Misplaced(format!(
+                "postgresql.data_dir: Patroni manages the server that is running in {}, but this node has been a member before. Hint: to \
+                 migrate again, complete \"Rolling back to Patroni\" in docs/from-patroni.md first",
+                section.data_dir.display()
+            )))));
         } else {
+            tracing::warn!("PostgreSQL processes are running without a guard; killing them");
             guard.kill_all().await?;
         }
     }

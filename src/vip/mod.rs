@@ -42,7 +42,7 @@ pub use link::interface_name;
 
 use crate::log::WarnOnce;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Facts, Moment, PostgresState, Role};
+use matriarch_core::cluster::{Facts, Moment, Origin, PostgresState, Role};
 use matriarch_core::decide::lease::{STOP_MARGIN_MS, is_endless};
 use matriarch_watch::Awaited;
 use std::sync::Arc;
@@ -133,7 +133,12 @@ fn is_undecided(role: VipRole, facts: Option<&Facts>, started_at: Moment, now: M
             PostgresState::Starting => true,
             _ => false,
         });
-    may_be_primary && now.since(started_at) < facts.settings.ttl_ms
+    // A server that is being adopted has the address from its former manager, and no lease yet. If it gets none, it is stopped.
+    let primacy = &facts.state.primacy;
+    let is_adopting = primacy.origin().is_none_or(|(origin, _)| {
+        origin == Origin::Bootstrap && primacy.holder() == Some(&facts.me) && !facts.state.pause.is_on()
+    });
+    may_be_primary && (is_adopting || now.since(started_at) < facts.settings.ttl_ms)
 }
 
 /// Adds or removes the address as the facts require, until `stopped` becomes true. The address of the primary then stays if it is

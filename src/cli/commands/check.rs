@@ -212,12 +212,43 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
     findings.warnings.extend(subscribers_ahead(settings, postgres));
     findings.warnings.extend(untuned(config, settings, postgres));
+    overridden(findings, config, settings, postgres);
     super::check_network::standbys(findings, config, settings, postgres);
     // An error, so that a rolling update ends before this member stops following.
     let unlisted = config.unlisted_upstream(settings);
     findings
         .errors
         .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
+}
+
+/// Warns of what the first start would replace in the configuration of an existing server.
+fn overridden(
+    findings: &mut Findings,
+    config: &Config,
+    settings: &Settings,
+    postgres: &Postgres,
+) -> Option<()> {
+    let section = config
+        .postgresql
+        .as_ref()
+        .filter(|_| postgres.data().has_control_file())?;
+    let existing = postgres.conf().unmanaged_parameters().ok()??;
+    let ours = section.parameters.iter().chain(&settings.postgresql.parameters);
+    let differs = |(name, value): &(&String, &String)| existing.get(*name).is_some_and(|old| old != *value);
+    let names: Vec<&str> = ours.filter(differs).map(|(name, _)| name.as_str()).collect();
+    let hint = "Hint: see docs/how-to/adopt-a-server.md";
+    if !names.is_empty() {
+        findings.warnings.push(format!(
+            "postgresql.parameters: replaces the existing server's own values of {}. {hint}",
+            names.join(", ")
+        ));
+    }
+    if section.pg_hba.is_some() || settings.postgresql.pg_hba.is_some() {
+        findings.warnings.push(format!(
+            "postgresql.pg_hba: replaces the existing server's pg_hba.conf, which is kept as pg_hba.conf.orig. {hint}"
+        ));
+    }
+    Some(())
 }
 
 /// Warns if the server has the default amount of shared memory on a machine with much more.

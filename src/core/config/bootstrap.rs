@@ -12,7 +12,8 @@ pub fn inherited_parameters() -> impl Iterator<Item = &'static str> {
     gucs::CONTROLLED
         .iter()
         .filter(|row| {
-            row.on_command_line && matches!(row.rule, Rule::AtLeast(_) | Rule::WalLevel | Rule::Flag)
+            matches!(row.rule, Rule::AtLeastBytes(_))
+                || row.on_command_line && matches!(row.rule, Rule::AtLeast(_) | Rule::WalLevel | Rule::Flag)
         })
         .map(|row| row.name)
 }
@@ -122,14 +123,7 @@ fn remove(value: &mut Value, path: &str) -> bool {
 
 fn inherit(text: &str, in_force: &BTreeMap<String, String>) -> Option<String> {
     let mut root: Map<String, Value> = serde_json::from_str(text).ok()?;
-    let postgresql = root
-        .entry("postgresql")
-        .or_insert_with(|| Value::Object(Map::new()))
-        .as_object_mut()?;
-    let parameters = postgresql
-        .entry("parameters")
-        .or_insert_with(|| Value::Object(Map::new()))
-        .as_object_mut()?;
+    let parameters = section(section(&mut root, "postgresql")?, "parameters")?;
     let mut changed = false;
     for (name, value) in in_force {
         let mentioned = parameters.keys().any(|known| known.eq_ignore_ascii_case(name));
@@ -141,6 +135,15 @@ fn inherit(text: &str, in_force: &BTreeMap<String, String>) -> Option<String> {
     changed.then(|| Value::Object(root).to_string())
 }
 
+/// The mapping under this key, which is added if it is missing or empty.
+fn section<'a>(parent: &'a mut Map<String, Value>, key: &str) -> Option<&'a mut Map<String, Value>> {
+    let value = parent.entry(key).or_insert(Value::Null);
+    if value.is_null() {
+        *value = Value::Object(Map::new());
+    }
+    value.as_object_mut()
+}
+
 fn exceeds_default(name: &str, value: &str) -> bool {
     let Some(row) = gucs::controlled(name) else {
         return false;
@@ -149,6 +152,9 @@ fn exceeds_default(name: &str, value: &str) -> bool {
         (Rule::AtLeast(_), Ok(value)) => {
             let number = |text: &str| text.parse::<i64>().unwrap_or(0);
             number(&value) > number(row.default)
+        }
+        (Rule::AtLeastBytes(_), Ok(value)) => {
+            super::units::bytes(&value, 1 << 20) > super::units::bytes(row.default, 1 << 20)
         }
         (Rule::WalLevel | Rule::Flag, Ok(value)) => value != row.default,
         _ => false,
@@ -232,8 +238,15 @@ mod tests {
     fn only_parameters_that_must_match_across_nodes_are_inherited() {
         let names: Vec<_> = inherited_parameters().collect();
         assert!(names.contains(&"max_connections") && names.contains(&"wal_level"));
-        assert!(
-            !names.contains(&"port") && !names.contains(&"hot_standby") && !names.contains(&"wal_keep_size")
-        );
+        assert!(!names.contains(&"port") && !names.contains(&"hot_standby"));
+    }
+
+    #[test]
+    fn an_empty_section_does_not_prevent_the_inheritance() {
+        let old = in_force(&[("max_connections", "317"), ("wal_keep_size", "300")]);
+        for dcs in [r#"{"postgresql":null}"#, r#"{"postgresql":{"parameters":null}}"#] {
+            let expected = r#"{"postgresql":{"parameters":{"max_connections":"317","wal_keep_size":"300"}}}"#;
+            assert_eq!(founding(dcs, None, &old).text, expected);
+        }
     }
 }

@@ -581,6 +581,7 @@ impl Core {
             let was_killed = self.server.ending == PostmasterEnd::Unasked
                 && matches!(observed.guard.last_exit, Some(Exit::Signal(_) | Exit::GuardDied));
             let why = match self.server.trouble.clone().filter(|_| !was_killed) {
+                Some(trouble) if trouble.starts_with("was ") => format!("PostgreSQL {trouble}"),
                 Some(trouble) => trouble,
                 None if observed.guard.fenced == Some(epoch)
                     && observed.now >= decide::lease::stop_at(observed.lease.until) =>

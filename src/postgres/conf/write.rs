@@ -60,12 +60,22 @@ impl ConfFiles {
         }
         let custom = setup.custom_conf.as_ref();
         let included = include_line(custom, files::exists(&base));
-        let theirs = files::read(&custom.map_or(base, |custom| config.join(custom))).unwrap_or_default();
-        let commits = theirs.as_deref().and_then(|text| syntax::word(text, COMMITS));
-        let main_text = self.main_text(conf, &included, commits);
+        let theirs =
+            syntax::settings(&custom.map_or(base, |custom| config.join(custom)), 0).unwrap_or_default();
+        let commits = theirs
+            .iter()
+            .rfind(|setting| setting.name == COMMITS)
+            .map(syntax::Setting::value);
+        let main_text = self.main_text(conf, &included, commits.as_deref());
         let mut changed = files::replace_changed(&main, &main_text, owner)?;
         for (name, lines) in [("pg_hba.conf", &conf.hba), ("pg_ident.conf", &conf.ident)] {
             if let Some(lines) = lines {
+                let original = config.join(format!("{name}.orig"));
+                if let Some(text) = files::read(&config.join(name))?.filter(|text| !text.starts_with(HEAD))
+                    && !files::exists(&original)
+                {
+                    files::replace(&original, &text, owner)?;
+                }
                 changed |=
                     files::replace_changed(&config.join(name), &format!("{HEAD}{}", lines_of(lines)), owner)?;
             }
@@ -98,6 +108,33 @@ impl ConfFiles {
         }
         text.push_str(&lines_of(lines));
         files::replace_changed(&path, &text, self.postgres.owner()).map(|_| ())
+    }
+
+    /// Whether Patroni has written postgresql.conf last; blocking.
+    pub fn is_patronis(&self) -> bool {
+        let text = files::read(&self.postgres.setup().main_conf()).ok().flatten();
+        text.is_some_and(|text| {
+            text.lines()
+                .take(2)
+                .any(|line| line.contains("overwritten by Patroni"))
+        })
+    }
+
+    /// The parameters that postgresql.conf and its included files set, if neither Matriarch nor Patroni manages that file; blocking.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn unmanaged_parameters(&self) -> Result<Option<BTreeMap<String, String>>, PostgresError> {
+        let main = self.postgres.setup().main_conf();
+        if self.is_patronis() || files::read(&main)?.is_none_or(|text| text.starts_with(HEAD)) {
+            return Ok(None);
+        }
+        let settings = syntax::settings(&main, 0)?.into_iter();
+        Ok(Some(
+            settings
+                .map(|setting| (setting.name.clone(), setting.value()))
+                .collect(),
+        ))
     }
 
     /// The operator's configuration file, also before postgresql.conf includes it.

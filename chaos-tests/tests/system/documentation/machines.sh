@@ -1,5 +1,26 @@
-# Machines made of namespaces, for run.sh. Each has its own network address, processes, /etc, /usr, /var/lib and /run.
+# Machines made of namespaces, for a script with the arguments MATRIARCH_BINARY POSTGRES_BIN_DIR, which sources this file first.
+# Each has its own network address, processes, /etc, /usr, /var/lib and /run.
 # `ssh`, `scp`, `sudo` and `systemctl` on them are the stand-ins in bin/.
+
+if [ $$ -ne 1 ]; then
+  # Every process, mount and network device ends with this PID namespace.
+  WORK=$(mktemp -d)
+  trap 'rmdir "$WORK"' EXIT
+  WORK=$WORK unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
+  exit
+fi
+HERE=$(dirname "$(realpath "$0")")
+ROOT=$HERE/../../../..
+mount -t tmpfs -o mode=755 tmpfs "$WORK"
+mkdir "$WORK/home" "$WORK/proc"
+mount --bind /proc "$WORK/proc"
+cp "$1" "$WORK/home/matriarch"
+cp -r "$ROOT/configs" "$WORK/home"
+export PATH=/usr/local/bin:$2:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 LC_ALL=C.UTF-8 PGPASSWORD=change-me
+trap '[ $? -eq 0 ] || tail -n 15 "$WORK"/journal.* | cut -c 1-300' EXIT
+ip link add br0 type bridge
+ip link set br0 up
+N1=10.0.0.11 N2=10.0.0.12 N3=10.0.0.13 N4=10.0.0.14
 
 # Creates the machine with this address. Its first process only reaps orphans.
 boot() {
@@ -44,6 +65,16 @@ crash() {
 # Runs shell commands on a machine.
 on() {
   "$HERE/bin/ssh" "$1" "set -eo pipefail; $2"
+}
+
+# Runs `matriarch init` on the administrator's machine, and then the commands that it prints.
+run_printed() {
+  local command= line
+  (cd "$WORK/home" && PATH=$HERE/bin:$WORK/home:$PATH && bash -eo pipefail -c "$1" | sed -n 's/^  //p' >"$WORK/printed" &&
+    while IFS= read -r line; do
+      command+=$line$'\n'
+      [[ $line == *'&&' ]] || { bash -c "$command" </dev/null || exit; command=; }
+    done <"$WORK/printed")
 }
 
 # Repeats a command until it succeeds.

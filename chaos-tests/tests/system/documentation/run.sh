@@ -5,58 +5,10 @@
 set -euo pipefail
 COVERED=(tutorial.md runbook.md how-to/{install,restart-and-update,renew-certificates,add-or-remove-a-node,change-an-address}.md)
 
-if [ $$ -ne 1 ]; then
-  # Every process, mount and network device ends with this PID namespace.
-  WORK=$(mktemp -d)
-  trap 'rmdir "$WORK"' EXIT
-  WORK=$WORK unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
-  exit
-fi
-HERE=$(dirname "$(realpath "$0")")
-ROOT=$HERE/../../../..
 # shellcheck source=machines.sh
-. "$HERE/machines.sh"
-mount -t tmpfs -o mode=755 tmpfs "$WORK"
-mkdir "$WORK/home" "$WORK/proc"
-mount --bind /proc "$WORK/proc"
-cp "$1" "$WORK/home/matriarch"
-cp -r "$ROOT/configs" "$WORK/home"
-export PATH=/usr/local/bin:$2:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 LC_ALL=C.UTF-8 PGPASSWORD=change-me
-trap '[ $? -eq 0 ] || tail -n 15 "$WORK"/journal.* | cut -c 1-300' EXIT
-ip link add br0 type bridge
-ip link set br0 up
-N1=10.0.0.11 N2=10.0.0.12 N3=10.0.0.13 N4=10.0.0.14
-
-# Prints a line `FILE|HEADING|NUMBER|TEXT` for each line of each code block.
-blocks() {
-  (cd "$ROOT/docs" && awk '
-    /^ *```/ { inside = !inside; number += inside; next }
-    inside { print FILENAME "|" heading "|" number "|" $0; next }
-    /^#/ { heading = $0; sub(/^#+ /, "", heading); number = 0 }' "${COVERED[@]}")
-}
-
-# Prints the block with this key, and records it as covered.
-block() {
-  echo "$1" >>"$WORK/covered"
-  blocks | grep -F "$1|" | cut -d '|' -f 4- || fail "there is no block $1"
-}
-
-# Runs a block on a machine. Its standard input answers the prompts.
-run() {
-  local commands
-  commands=$(block "$2")
-  echo "=== ($SECONDS s) on $1: $2" >&2
-  on "$1" "$commands" <<<"${3:-}"
-}
-
-# Runs a block with `matriarch init` on the administrator's machine, and then the commands that it prints.
-run_init() {
-  local commands
-  commands=$(block "$1")
-  echo "=== ($SECONDS s) $1" >&2
-  (cd "$WORK/home" && PATH=$HERE/bin:$WORK/home:$PATH && bash -eo pipefail -c "$commands" | sed -n 's/^  //p' | sed 's/ &&$//' >"$WORK/printed" &&
-    bash -e "$WORK/printed")
-}
+. "$(dirname "$0")/machines.sh"
+# shellcheck source=blocks.sh
+. "$HERE/blocks.sh"
 
 install_matriarch() {
   boot "$1"
@@ -194,6 +146,4 @@ check
 crash $N1
 await "a failover" on $N2 "psql 'host=10.0.0.100 user=app connect_timeout=3' -c 'SET statement_timeout = 3000' -c 'CREATE TABLE IF NOT EXISTS u ()'"
 
-missing=$(blocks | cut -d '|' -f 1-3 | sort -u | grep -vxFf "$WORK/covered" || true)
-[ -z "$missing" ] || fail "these blocks are not tested: $missing"
-echo "all blocks passed in $SECONDS s"
+check_coverage
