@@ -55,7 +55,7 @@ pub async fn listen_addresses(settings: &Settings) -> io::Result<Vec<SocketAddr>
 #[derive(Debug, thiserror::Error)]
 pub enum PartnerError {
     /// Its machine responds, but nothing listens on the port.
-    #[error("is not running")]
+    #[error("is not running, or a firewall rejects the connection")]
     NotRunning,
     /// Its name is unknown, or its machine does not respond.
     #[error("is unreachable: {0}")]

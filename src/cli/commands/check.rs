@@ -187,13 +187,16 @@ fn directory(findings: &mut Findings, key: &str, dir: &Path) {
         return;
     };
     if let Err(errno) = access(existing, AccessFlags::W_OK | AccessFlags::X_OK) {
-        let needed = dir.parent().filter(|parent| !parent.exists()).unwrap_or(dir);
+        let needed = dir
+            .parent()
+            .filter(|parent| !parent.exists())
+            .unwrap_or(dir)
+            .display();
         findings.errors.push(format!(
-            "{key}: cannot write to {}: {}. Hint: as root, run `install -d -o postgres -g postgres {}`, and run `matriarch check` as the \
-             daemon's user",
+            "{key}: cannot write to {}: {}. Hint: run `matriarch check` as the daemon's user; if you did, run as root \
+             `mkdir -p {needed} && chown postgres: {needed}`",
             existing.display(),
-            errno.desc(),
-            needed.display()
+            errno.desc()
         ));
     }
 }
@@ -261,8 +264,8 @@ fn untuned(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<
     let memory = nix::sys::sysinfo::sysinfo().ok()?.ram_total();
     (!is_set && memory >= TUNING_MEMORY && postgres.conf().value(NAME).ok()?.is_none_or(|value| value == DEFAULT)).then(|| {
         format!(
-            "postgresql.parameters.{NAME}: is not set, so PostgreSQL uses 128 MB of this machine's {} MB. Hint: start with a quarter, \
-             `{NAME}: {}MB`; see docs/how-to/tune.md",
+            "postgresql.parameters.{NAME}: is not set, so PostgreSQL uses 128 MB of this machine's {} MB. Hint: start with a quarter: \
+             `matriarch edit-config -p {NAME}={}MB` once the cluster is running; see docs/how-to/tune.md",
             memory >> 20,
             memory >> 30 << 8
         )

@@ -142,7 +142,8 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
         let is_virtual = |ip: &IpAddr| config.vip.as_ref().is_some_and(|vip| vip.address == *ip);
         if !listens.iter().any(|ip| is_local(*ip) || is_virtual(ip)) {
             findings.errors.push(format!(
-                "{key}: is not an address of this machine. Hint: check that this is the file of this node, and how its name resolves"
+                "{key}: is not an address of this machine. Hint: check that the node file belongs to this machine, and that its host \
+                 name resolves to a local address"
             ));
             continue;
         }

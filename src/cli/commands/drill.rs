@@ -30,11 +30,10 @@ const CLEANUP_MS: u64 = 60_000;
 const POLL: Duration = Duration::from_millis(100);
 
 /// Test a switchover, and optionally a crash, with a client that measures the write pauses.
-///
-/// Run it on a node with data, as a user who can read the node file. Clients are interrupted as in any switchover or failover.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit status: 0 if every step completed and no acknowledged row is missing, otherwise 1."
+    after_help = "Run it on a node with data, as a user who can read the node file. A drill performs real switchovers: long transactions are \
+        terminated, and unlogged tables are emptied.\n\nExit status: 0 if every step completed and no acknowledged row is missing, otherwise 1."
 )]
 pub struct Drill {
     /// Name of the cluster
@@ -162,13 +161,13 @@ impl Drill {
         };
         if !self.force {
             let crash = if self.crash {
-                ", and then kills the primary's PostgreSQL"
+                ", then kills the primary's PostgreSQL, and switches back again"
             } else {
                 ""
             };
             console.say(&format!(
                 "The drill switches over to a standby and back{crash}. Each time, writes pause and sessions can be terminated.\n\
-                 Unlogged tables are emptied. A temporary role writes to a temporary database through {}.",
+                 All rows of unlogged tables are lost, in all databases. A temporary role writes to a temporary database through {}.",
                 outcome.client_path.join(", ")
             ))?;
             if !console.confirm(&format!(
@@ -220,7 +219,7 @@ impl Drill {
             procedures.find(|line| !line.starts_with("backup") && !line.starts_with("restore-test"))
         {
             return Err(refused!(
-                "a procedure is running: {running}. Hint: wait for its end"
+                "a procedure is running: {running}. Hint: wait until it has finished; see `matriarch procedure list`"
             ));
         }
         run.cluster.refresh().await?;
@@ -259,7 +258,7 @@ impl Drill {
                     .to_owned()
             }
             Some(slot) => format!(
-                "the consumer of logical slot {slot} can be ahead of the standbys, unless it is a failover slot of PostgreSQL 17 or later"
+                "logical slot {slot} is not a failover slot (PostgreSQL 17 or later), so its consumer could skip rows after a crash"
             ),
             None => return run.postgres.kill_postmaster(true).map(|()| now).map_err(failed),
         };
@@ -333,8 +332,8 @@ impl Drill {
         while writer.stats().rows == 0 {
             if clock::now().since(begun) > CONNECT_MS {
                 return Err(refused!(
-                    "the client could not commit a row ({}); the primary was not changed. Hint: admit all roles from this machine in \
-                     pg_hba.conf, or choose another address with --connect",
+                    "the client could not commit a row ({}); the primary was not changed. Hint: pg_hba.conf must admit the role and \
+                     the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect",
                     writer.stats().error.as_deref().unwrap_or("its statement failed")
                 ));
             }

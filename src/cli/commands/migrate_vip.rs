@@ -19,7 +19,11 @@ pub(super) fn to_do(root: &Path) -> Vec<String> {
         .filter(|path| path.is_file())
         .filter_map(|path| {
             let task = std::fs::read_to_string(&path).map_or_else(
-                |why| Some(format!("could not be read: {why}")),
+                |why| {
+                    Some(format!(
+                        "has a file that could not be read: {why}. Hint: run `matriarch migrate` as root"
+                    ))
+                },
                 |text| task(&text),
             )?;
             Some(format!("vip-manager ({}) {task}", path.display()))

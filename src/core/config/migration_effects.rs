@@ -12,11 +12,11 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
     let ttl = show_ms(settings.ttl_ms);
     let has = |path: &str| dcs.pointer(path).is_some();
     let is_short = settings.ttl_ms < PATRONI_LEAST_TTL_MS;
-    let is_synchronous = settings.synchronous_mode != SyncMode::Off;
+    let fences_early = settings.synchronous_mode != SyncMode::Off && settings.fence_after_ms > 0;
     let section = config.postgresql.as_ref();
     let watchdog = match (config.watchdog.mode, watchdog_timeout_s(settings.ttl_ms, config.watchdog.safety_margin_s)) {
         (WatchdogMode::Off, _) => None,
-        (_, None) => Some(format!("with a ttl of {ttl}, no timeout is short enough, so it cannot be used")),
+        (_, None) => Some(format!("cannot be used, because a ttl of {ttl} is too short for its timeout. Hint: raise ttl, or set watchdog.mode: off")),
         (_, Some(seconds)) => Some(format!(
             "with a ttl of {ttl}, its timeout is {seconds} s: if the primary's machine stalls for that long, it is reset. Hint: if it can \
              stall, choose a longer ttl, or set watchdog.mode: off; a daemon that hangs is fenced without a watchdog"
@@ -28,7 +28,8 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
         (
             "ttl",
             is_short,
-            format!("a primary whose machine stalls for {ttl} is replaced, and so is one that fails its self-tests for {}", show_ms(settings.primary_hang_timeout_ms)),
+            format!("a primary whose machine stalls for {} is replaced, and so is one that fails its self-tests for {}",
+show_ms(if fences_early { settings.fence_after_ms } else { settings.ttl_ms }), show_ms(settings.primary_hang_timeout_ms)),
         ),
         (
             "primary_start_timeout",
@@ -37,9 +38,10 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
         ),
         (
             "synchronous_mode",
-            is_synchronous && settings.fence_after_ms > 0,
+            fences_early,
             format!(
-                "an unreachable primary is replaced after {}, before its lease has expired. Hint: see fence_after",
+                "an unreachable primary is fenced after {}, so that it cannot acknowledge commits, and is then replaced. Hint: to tolerate \
+                 longer stalls, raise fence_after",
                 show_ms(settings.fence_after_ms)
             ),
         ),
@@ -59,7 +61,7 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
         (
             "remove_data_directory_on_rewind_failure",
             !has("/postgresql/remove_data_directory_on_rewind_failure") && section.is_some_and(|it| it.remove_on_rewind_failure.is_none()),
-            "is not set, so a member that cannot be rewound is cloned; its data is kept until the copy is complete".to_owned(),
+            "is not set, so a member that cannot be rewound is reinitialized automatically; its old data is kept until the copy is complete".to_owned(),
         ),
     ];
     effects

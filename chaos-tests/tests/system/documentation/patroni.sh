@@ -65,10 +65,10 @@ report Patroni $N1
 
 step() { run "$1" "from-patroni.md|$2"; }
 healthy() { await "a healthy cluster" on $N1 'matriarch status'; }
-block 'from-patroni.md|Ask what will change|1' >/dev/null # run with more options, in the procedure
-block 'from-patroni.md|Ask what will change|2' >/dev/null # the same
-block 'from-patroni.md|Ask what will change|3' >/dev/null # an excerpt of a file
-block 'from-patroni.md|What ttl costs|1' >/dev/null       # the same
+block 'from-patroni.md|Migration report|1' >/dev/null # run with more options, in the procedure
+block 'from-patroni.md|Migration report|2' >/dev/null # the same
+block 'from-patroni.md|Migration report|3' >/dev/null # an excerpt of a file
+block 'from-patroni.md|Choosing ttl|1' >/dev/null       # the same
 block 'from-patroni.md|Your scripts|1' >/dev/null         # would hide Patroni's own program
 
 section=$(block 'from-patroni.md|vip-manager|1')
