@@ -23,8 +23,8 @@ use std::time::Duration;
 
 /// How long a step may take until the cluster is healthy again. A large server needs minutes for its crash recovery and rewind.
 const STEP_DEADLINE: Duration = Duration::from_secs(1_800);
-/// How long the client may take for its first commit, ms.
-const CONNECT_MS: u64 = 10_000;
+/// How long the first evidence of health, and the first commit, may take; ms.
+const START_MS: u64 = 10_000;
 /// How long the cleanup waits for a primary, ms.
 const CLEANUP_MS: u64 = 60_000;
 const POLL: Duration = Duration::from_millis(100);
@@ -209,7 +209,13 @@ impl Drill {
 
     /// Refuses a drill that could lose anything.
     async fn check(&self, run: &mut Run) -> Result<Snapshot, CliError> {
-        let now = run.snapshot().await?;
+        let begun = clock::now();
+        let mut now = run.snapshot().await?;
+        // A member that has just started is measured within seconds.
+        while now.health.status == Severity::Unknown && clock::now().since(begun) < START_MS {
+            tokio::time::sleep(POLL).await;
+            now = run.snapshot().await?;
+        }
         if let Some(why) = now.obstacle() {
             return Err(refused!("{why}. Hint: see `matriarch status`"));
         }
@@ -330,7 +336,7 @@ impl Drill {
         let writer = TestWriter::start(configs.collect())?;
         let begun = clock::now();
         while writer.stats().rows == 0 {
-            if clock::now().since(begun) > CONNECT_MS {
+            if clock::now().since(begun) > START_MS {
                 return Err(refused!(
                     "the client could not commit a row ({}); the primary was not changed. Hint: pg_hba.conf must admit the role and \
                      the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect",

@@ -16,6 +16,7 @@ mkdir "$WORK/home" "$WORK/proc"
 mount --bind /proc "$WORK/proc"
 cp "$1" "$WORK/home/matriarch"
 cp -r "$ROOT/configs" "$WORK/home"
+unset "${!MATRIARCH_@}"
 export PATH=/usr/local/bin:$2:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 LC_ALL=C.UTF-8 PGPASSWORD=change-me
 trap '[ $? -eq 0 ] || tail -n 15 "$WORK"/journal.* | cut -c 1-300' EXIT
 ip link add br0 type bridge

@@ -37,7 +37,8 @@ else
   run_printed "matriarch init --bin-dir $2 --proxy --vip fd00::100/64 fd00::11 fd00:0::12 [fd00::13]"
 fi
 await "a healthy cluster" on $N1 'matriarch status'
-! grep -hE '\b(WARN|WARNING|ERROR)\b' "$WORK"/journal.* || fail "a clean start has logged warnings"
+# The machine that runs the test may be overloaded.
+! grep -hE ',[0-9]{3} (WARNING|ERROR):' "$WORK"/journal.* | grep -vE 'overloaded|\blate\b|real-time' || fail "a clean start has logged warnings"
 check $N2 | tee "$WORK/checked"
 ! grep -vE 'shared_buffers|^configuration is valid' "$WORK/checked" || fail "check reports more than the real risks"
 

@@ -80,7 +80,7 @@ on $N2 'cat /run/node.yml >/etc/matriarch/node.yml; systemctl reload matriarch'
 
 # A binary that cannot run replaces nothing; a good one replaces every process.
 for machine in $N1 $N2 $N3; do on $machine 'install /bin/false /usr/bin/matriarch'; done
-await "the warning" on $N1 '(./matriarch status || true) | grep -c "still run the old one" | grep -x 3'
+await "the warning" on $N1 '(./matriarch status || true) | grep -c "\[binary-outdated\]" | grep -x 3'
 on $N1 '(./matriarch restart --rolling --force 2>&1 || true) | grep "the daemon was not replaced"'
 for machine in $N1 $N2 $N3; do run $machine 'how-to/install.md|1. Install the binary|2'; done
 run $N1 'how-to/restart-and-update.md|Updating Matriarch|1' y

@@ -83,7 +83,15 @@ pub fn request(view: &View<'_>, request: &BackupRequest) -> Result<Proposal, Ref
 pub(super) fn choose_repo(view: &View<'_>, named: Option<Repo>) -> Result<Repo, Refusal> {
     let all = primary(view)?.monitoring.repositories();
     let all = all.filter(|status| named.is_none_or(|repo| repo == status.repo));
-    let best = all.min_by_key(|status| (status.error.is_some(), status.last.is_none()));
+    // The primary's report can be older than the setting.
+    let is_detached = |repo| view.settings.postgresql.shared.detached_repo == Some(repo);
+    let best = all.min_by_key(|status| {
+        (
+            is_detached(status.repo),
+            status.error.is_some(),
+            status.last.is_none(),
+        )
+    });
     best.map(|status| status.repo).ok_or_else(|| {
         refusal!(
             "{} is detached or not configured. Hint: see `matriarch status`",
