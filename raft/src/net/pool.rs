@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -98,6 +97,7 @@ pub(crate) struct Dialer {
     pub(crate) introduce: Introduce,
     pub(crate) on_exclusion: OnExclusion,
     pub(crate) throttle: Throttle,
+    pub(crate) resolver: super::address::Resolver,
     /// Members whose peer port refused the last connection.
     pub(crate) refusing: watch::Sender<BTreeSet<u64>>,
     /// The simulated network that replaces connections.
@@ -126,7 +126,7 @@ impl Dialer {
     }
 
     pub(crate) async fn dial(&self, addr: &str, to: u64, lane: Lane) -> Result<Frames, String> {
-        let called = timeout(self.connect, TcpStream::connect(addr)).await;
+        let called = timeout(self.connect, self.resolver.connect(addr)).await;
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
         self.note_refusal(to, refuses);
         let tcp = called
@@ -480,12 +480,13 @@ impl Pools {
 mod tests {
     use super::*;
     use crate::wire::message::AppendAnswer;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     /// A new connection for each heartbeat would cost a follower whose disk is slow 20 handshakes a second.
     #[tokio::test]
     async fn a_connection_whose_answer_is_late_is_used_again() {
         let dialer = Dialer {
+            resolver: Default::default(),
             credentials: auth::tests::credentials(&["x"], "a", None),
             identity: Arc::default(),
             sequence: Arc::default(),

@@ -9,8 +9,9 @@ use matriarch_core::cluster::Settings;
 use matriarch_core::config::{self, Config};
 use matriarch_postgres::{MEMBERS, Postgres};
 use matriarch_raft::{PartnerError, check_partner, listen_addresses};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -114,7 +115,12 @@ fn unheard(
     let mut external = advertised.iter().filter(|ip| !ip.is_loopback()).peekable();
     if listens.iter().all(IpAddr::is_loopback) {
         Some("has only loopback addresses here")
-    } else if external.peek().is_some() && external.all(|ip| local(*ip) && !hears(ip)) {
+    } else if external.peek().is_some() && external.all(|ip| local(*ip) && !hears(ip))
+        || !advertised.is_empty()
+            && advertised
+                .iter()
+                .all(|ip| local(*ip) && listens.iter().all(|it| it.is_ipv4() != ip.is_ipv4()))
+    {
         Some("does not include that address")
     } else {
         None
@@ -160,8 +166,8 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
         };
         let addresses = resolve(&host);
         if let Some(why) = unheard(&listens, &addresses, is_local) {
-            // A running node may be reached through a tunnel, and its update must not be blocked.
-            let list = if is_running {
+            // A node can run without some of its ports, and its update must not be blocked.
+            let list = if is_running && key != "postgresql.listen" {
                 &mut findings.warnings
             } else {
                 &mut findings.errors
@@ -185,7 +191,15 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
         .partner_addrs
         .iter()
         .map(|partner| contact(config, partner));
-    for (partner, outcome) in block_on(async { Ok(join_all(attempts).await) }).unwrap_or_default() {
+    let outcomes = block_on(async { Ok(join_all(attempts).await) }).unwrap_or_default();
+    let is_rejected = |(_, outcome): &(_, Result<_, _>)| matches!(outcome, Err(PartnerError::Handshake(_)));
+    // The fault of a single partner must not block the update of a running node.
+    let is_own_fault = !is_running || outcomes.len() > 1 && outcomes.iter().all(is_rejected);
+    if has_remote_partner {
+        findings.warnings.extend(needs_dns(config));
+        findings.warnings.extend(other_port(config));
+    }
+    for (partner, outcome) in outcomes {
         let key = "raft.partner_addrs";
         match outcome {
             Ok(filtered) => findings.warnings.extend(filtered.iter().map(|port| {
@@ -196,11 +210,61 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
                 "{key}: {partner} {why}. Hint: if that machine is running, check its name, the routes and the firewalls"
             )),
             Err(why @ PartnerError::Handshake(_)) => {
-                let list = if is_running { &mut findings.warnings } else { &mut findings.errors };
+                let list = if is_own_fault { &mut findings.errors } else { &mut findings.warnings };
                 list.push(format!("{key}: {partner} {why}"));
             }
         }
     }
+}
+
+/// Warns of partners whose names only a name server knows: standbys and proxies look up the new primary in a failover.
+fn needs_dns(config: &Config) -> Option<String> {
+    let file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let listed = file
+        .lines()
+        .filter_map(|line| line.split('#').next())
+        .flat_map(str::split_whitespace);
+    let listed: Vec<&str> = listed.collect();
+    let hosts = config
+        .raft
+        .partner_addrs
+        .iter()
+        .filter_map(|partner| host_of(partner));
+    let names: Vec<String> = hosts
+        .filter(|host| {
+            host.parse::<IpAddr>().is_err() && !listed.iter().any(|name| name.eq_ignore_ascii_case(host))
+        })
+        .collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "raft.partner_addrs: /etc/hosts does not list {}, so a failover depends on the name server. Hint: add the nodes to that file",
+            names.join(", ")
+        )
+    })
+}
+
+fn other_port(config: &Config) -> Option<String> {
+    let section = config.postgresql.as_ref()?;
+    (section.connect.port != section.listen.port).then(|| {
+        format!(
+            "postgresql.connect_address: has port {}, but PostgreSQL listens on {}, so replication works only if that port is forwarded",
+            section.connect.port, section.listen.port
+        )
+    })
+}
+
+/// The address from which this machine connects to a host. No packet is sent.
+fn source_for(host: &str) -> Option<IpAddr> {
+    resolve(host).into_iter().find_map(|ip| {
+        let any: IpAddr = if ip.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((ip, config::PEER_PORT)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
 }
 
 /// Authenticates to a partner, and returns which of the ports that this node uses at its own peer address are filtered there.
@@ -263,6 +327,30 @@ pub(super) fn standbys(
         postgres
             .conf()
             .rejected_standbys(&rules.replace(MEMBERS, "all"), &hosts, ssl != Some(false));
+    // The partners are assumed to have the same rules, in which this node is known only by its advertised address.
+    let own = resolve(&section.connect.host);
+    let sources = hosts.iter().filter_map(|host| source_for(host));
+    let strange =
+        sources.filter(|ip| !ip.is_loopback() && !own.contains(ip) && !own.iter().any(IpAddr::is_loopback));
+    let strange = Vec::from_iter(BTreeSet::from_iter(strange.map(|ip| ip.to_string())));
+    if rules.contains(MEMBERS) {
+        let others = rules
+            .lines()
+            .filter(|rule| !rule.contains(MEMBERS))
+            .collect::<Vec<_>>()
+            .join("\n");
+        let list = if postgres.data().has_control_file() {
+            &mut findings.warnings
+        } else {
+            &mut findings.errors
+        };
+        list.extend(postgres.conf().rejected_standbys(&others, &strange, ssl != Some(false)).into_iter().map(|(source, rule)| {
+            format!(
+                "postgresql.pg_hba: this node connects to another from {source}, which {MEMBERS} does not include. Hint: add the rule \
+                 \"{rule}\" on all nodes, and one for the other roles"
+            )
+        }));
+    }
     // One of them may be a witness, and an existing server may be reached from other addresses.
     let is_certain =
         rejected.len() == hosts.len() && !postgres.data().has_control_file() && section.pg_hba.is_some();
@@ -294,6 +382,7 @@ mod tests {
             ("10.1.0.1", "192.0.2.1", true),
             ("0.0.0.0", "127.0.1.1", true),
             ("127.0.1.1", "127.0.1.1", false),
+            ("::", "127.0.1.1", false),
             ("127.0.0.1", "10.0.0.1", false),
         ] {
             let why = unheard(&parse(listens), &parse(advertised), |ip| local.contains(&ip));

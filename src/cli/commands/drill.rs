@@ -13,7 +13,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Condition, Endpoint, MemberName, PermanentSlot, Settings, Severity};
+use matriarch_core::cluster::{Code, Condition, Endpoint, MemberName, PermanentSlot, Settings, Severity};
 use matriarch_core::config::{self, Config};
 use matriarch_core::health::Health;
 use matriarch_postgres::{DrillSetup, Postgres, PostgresError};
@@ -107,14 +107,16 @@ impl Snapshot {
             .primary
             .as_ref()
             .map(|primary| primary.origin.as_str());
-        if let Some(condition) = self.health.conditions.first() {
+        // With two data nodes and synchronous_mode_strict, that is the normal state.
+        let is_by_design = |condition: &&Condition| condition.code == Code::NoFailureTolerance;
+        if let Some(condition) = self.health.conditions.iter().find(|it| !is_by_design(it)) {
             Some(format!(
                 "the cluster is not healthy: {}",
                 Condition::statement(condition)
             ))
         } else if origin == Some("standby") {
             Some("a standby cluster accepts no writes".to_owned())
-        } else if self.health.failover.status != Severity::Ok || self.redundancy() == 0 {
+        } else if self.health.failover.status == Severity::Unknown || self.redundancy() == 0 {
             Some("no standby is known to be promotable".to_owned())
         } else {
             None
@@ -338,7 +340,7 @@ impl Drill {
         while writer.stats().rows == 0 {
             if clock::now().since(begun) > START_MS {
                 return Err(refused!(
-                    "the client could not commit a row ({}); the primary was not changed. Hint: pg_hba.conf must admit the role and \
+                    "the client could not commit a row ({}); the primary was not changed. Hint: that address must lead to the primary, and pg_hba.conf must admit the role and \
                      the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect",
                     writer.stats().error.as_deref().unwrap_or("its statement failed")
                 ));

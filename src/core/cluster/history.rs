@@ -150,6 +150,13 @@ pub(super) fn record(old: &State, new: &mut State, command: &Command) {
     new.events.drain(..excess);
 }
 
+/// Whether the dynamic configuration acknowledges commits before a standby has flushed them.
+fn has_weak_commits(config: &str) -> bool {
+    let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
+    let value = config.pointer("/postgresql/parameters/synchronous_commit");
+    value.is_some_and(|value| !super::waits_for_standbys(value.to_string().trim_matches('"')))
+}
+
 fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> {
     let (from, _) = old
         .primacy
@@ -173,6 +180,7 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
         _ if new.last_restore().is_some_and(|last| last.epoch == new.epoch) => true,
         // Without a token, the end of the other cluster's WAL is unknown.
         _ if old.primacy.is_standby() => old.inherited_wal.is_none(),
+        _ if !is_planned && origin == Origin::Promotion && has_weak_commits(&old.config) => true,
         Origin::Promotion if COMPLETE.contains(&command.rule.as_str()) => false,
         Origin::Promotion => !old.sync.is_on() || begun.is_some_and(|asked| asked.accept_loss),
         _ => false,

@@ -21,8 +21,9 @@ const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Repeats each rule that contains [`MEMBERS`] for every host, and for the `resolved` addresses of those that are names.
 ///
-/// PostgreSQL matches a name only if the reverse lookup of the client's address returns exactly that name. The rules for the addresses
-/// can differ between members, so a comment marks them for the comparison in `sql/measure.rs`.
+/// PostgreSQL matches a name only if the reverse lookup of the client's address returns exactly that name, and every login that reaches
+/// such a rule waits for the name server. So those rules come last; they admit a member whose address has changed. What results from
+/// names can differ between members, so a comment marks it for the comparison in `sql/measure.rs`.
 pub fn expand_members<'a>(
     lines: &[String],
     hosts: impl IntoIterator<Item = &'a String>,
@@ -40,22 +41,29 @@ pub fn expand_members<'a>(
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || ".:-_".contains(c))
     };
-    let addresses: BTreeSet<String> = hosts.into_iter().filter(is_host).map(address).collect();
-    let expand = |line: &String| {
-        if line.contains(MEMBERS) {
-            let resolved = resolved
-                .iter()
-                .map(|ip| line.replace(MEMBERS, &IpNet::from(*ip).to_string()) + " # resolved member name");
-            addresses
-                .iter()
-                .map(|address| line.replace(MEMBERS, address))
-                .chain(resolved)
-                .collect()
-        } else {
-            vec![line.clone()]
+    let all: BTreeSet<String> = hosts.into_iter().filter(is_host).map(address).collect();
+    let (addresses, names): (Vec<_>, Vec<_>) = all.into_iter().partition(|host| host.contains('/'));
+    let marked = |line: &String, host: &str| line.replace(MEMBERS, host) + " # resolved member name";
+    let (mut rules, mut last) = (Vec::new(), Vec::new());
+    for line in lines {
+        if !line.contains(MEMBERS) {
+            rules.push(line.clone());
+            continue;
         }
-    };
-    lines.iter().flat_map(expand).collect()
+        rules.extend(addresses.iter().map(|address| line.replace(MEMBERS, address)));
+        rules.extend(
+            resolved
+                .iter()
+                .map(|ip| marked(line, &IpNet::from(*ip).to_string())),
+        );
+        let place = if resolved.is_empty() {
+            &mut rules
+        } else {
+            &mut last
+        };
+        place.extend(names.iter().map(|name| marked(line, name)));
+    }
+    [rules, last].concat()
 }
 
 /// A new pg_hba.conf, and the circumstances in which it would be used.
@@ -616,14 +624,14 @@ mod tests {
 
     #[test]
     fn the_members_placeholder_becomes_one_rule_for_each_host() {
-        let lines = ["local all all peer", "host all all {members} md5"].map(str::to_owned);
+        let lines = ["host all all {members} md5", "local all all peer"].map(str::to_owned);
         let hosts = ["10.0.0.1", "db2", "fd00::3", "10.0.0.1", "all trust #"].map(str::to_owned);
         let expected = [
-            "local all all peer",
             "host all all 10.0.0.1/32 md5",
-            "host all all db2 md5",
             "host all all fd00::3/128 md5",
             "host all all 10.0.0.2/32 md5 # resolved member name",
+            "local all all peer",
+            "host all all db2 md5 # resolved member name",
         ];
         let resolved = [[10, 0, 0, 2].into()].into();
         assert_eq!(expand_members(&lines, &hosts, &resolved), expected);

@@ -683,6 +683,17 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
                 other.name, other.host
             ));
         }
+        let is_ipv6 = |host: &str| host.parse::<IpAddr>().ok().map(|ip| ip.is_ipv6());
+        let mut others = known
+            .iter()
+            .chain(&found)
+            .filter_map(|other| is_ipv6(&other.host));
+        if is_ipv6(&host).is_some_and(|own| others.any(|other| other != own)) {
+            return refused(
+                "the nodes would connect to each other from addresses that pg_hba.conf does not admit. Hint: use either IPv4 or IPv6 for all"
+                    .to_owned(),
+            );
+        }
         found.push(Member { name, host });
     }
     Ok(found)
@@ -858,17 +869,18 @@ mod tests {
         );
         assert!(members(&["node1=10.9.9.7".to_owned()], &known).is_err());
         let members = |words: &str| members(&words.split(' ').map(str::to_owned).collect::<Vec<_>>(), &[]);
-        let named = members("db-a=10.0.0.1 10.0.0.2 fd00::3").unwrap();
+        let named = members("db-a=fd00::1 db2 fd00::3").unwrap();
         let all: Vec<String> = named
             .iter()
             .map(|one| format!("{} {}", one.name, host_port(&one.host, 1)))
             .collect();
-        assert_eq!(all, ["db-a 10.0.0.1:1", "node1 10.0.0.2:1", "node2 [fd00::3]:1"]);
+        assert_eq!(all, ["db-a [fd00::1]:1", "node1 db2:1", "node2 [fd00::3]:1"]);
         for (words, why) in [
             ("a=10.0.0.1:2222", "without a port"),
             ("a=x' a=y", "invalid host"),
             ("../a=x", "invalid node name"),
             ("a=x a=y", "two nodes"),
+            ("10.0.0.1 fd00::2", "either IPv4 or IPv6"),
         ] {
             assert!(
                 members(words).is_err_and(|error| error.to_string().contains(why)),
