@@ -362,5 +362,8 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
     );
     cluster.await_converged(RETURN_S).await;
     let history = cluster.get_latest(left, "/history").await;
-    assert!(history.contains("(manual-failover)\""), "{history}");
+    assert!(
+        history.contains("(manual-failover); acknowledged commits may have been lost"),
+        "{history}"
+    );
 }
