@@ -75,7 +75,7 @@ pub struct SwitchoverCause {
 }
 
 impl Event {
-    /// The change in one line, such as `failover from a to b: ...; writes paused for 0.4 s; no acknowledged commit was lost`.
+    /// The change in one line, such as `failover from a to b: ...; no acknowledged commit was lost`.
     pub fn describe_change(&self) -> Option<String> {
         let change = self.change.as_ref()?;
         Some(format!(
