@@ -490,3 +490,32 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_record_of_an_unplanned_restart_depends_on_synchronous_commit() {
+    let with = |value: &str| format!(r#"{{"postgresql":{{"parameters":{{"synchronous_commit":{value}}}}}}}"#);
+    for (config, may_lose) in [
+        ("{}".to_owned(), false),
+        (with(r#""local""#), false),
+        (with(r#""off""#), true),
+        (with("false"), true),
+        ("unreadable".to_owned(), true),
+    ] {
+        let mut state = State::default();
+        state.primacy = Primacy::Held {
+            member: "a".into(),
+            epoch: state.epoch,
+            origin: Origin::Restart,
+            timeline: Some(Timeline(1)),
+        };
+        state.config.clone_from(&config);
+        let mut next = state.clone();
+        next.epoch = state.epoch.next();
+        if let Primacy::Held { epoch, .. } = &mut next.primacy {
+            *epoch = next.epoch;
+        }
+        history::record(&state, &mut next, &command(restart("a", 1), None));
+        let change = next.events[0].change.as_ref().unwrap();
+        assert_eq!(change.may_lose_commits, may_lose, "{config}");
+    }
+}

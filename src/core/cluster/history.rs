@@ -150,11 +150,15 @@ pub(super) fn record(old: &State, new: &mut State, command: &Command) {
     new.events.drain(..excess);
 }
 
-/// Whether the dynamic configuration acknowledges commits before a standby has flushed them.
-fn has_weak_commits(config: &str) -> bool {
-    let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
+/// `synchronous_commit` in the dynamic configuration, in lower case. An unreadable configuration counts as the weakest value.
+fn synchronous_commit(config: &str) -> String {
+    let Ok(config) = serde_json::from_str::<serde_json::Value>(config) else {
+        return "off".to_owned();
+    };
     let value = config.pointer("/postgresql/parameters/synchronous_commit");
-    value.is_some_and(|value| !super::waits_for_standbys(value.to_string().trim_matches('"')))
+    value.map_or("on".to_owned(), |value| {
+        value.to_string().trim_matches('"').to_ascii_lowercase()
+    })
 }
 
 fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> {
@@ -176,11 +180,13 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
         }
         _ => is_procedure || command.rule == "restart-requested" || old.primacy.is_standby(),
     };
+    let commits = synchronous_commit(&old.config);
     let may_lose_commits = match origin {
         _ if new.last_restore().is_some_and(|last| last.epoch == new.epoch) => true,
         // Without a token, the end of the other cluster's WAL is unknown.
         _ if old.primacy.is_standby() => old.inherited_wal.is_none(),
-        _ if !is_planned && origin == Origin::Promotion && has_weak_commits(&old.config) => true,
+        Origin::Restart => !is_planned && matches!(commits.as_str(), "off" | "false" | "no" | "0"),
+        Origin::Promotion if !is_planned && !super::waits_for_standbys(&commits) => true,
         Origin::Promotion if COMPLETE.contains(&command.rule.as_str()) => false,
         Origin::Promotion => !old.sync.is_on() || begun.is_some_and(|asked| asked.accept_loss),
         _ => false,
