@@ -1,7 +1,8 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
 use matriarch_core::cluster::{
-    Act, Moment, Refusal, RequestResult, ResultCode, Settings, SiteRequest, SiteToken, State, refusal,
+    Act, MemberName, Moment, Refusal, RequestResult, ResultCode, Settings, SiteRequest, SiteToken, State,
+    refusal,
 };
 use matriarch_core::config;
 use matriarch_core::decide::view::View;
@@ -18,12 +19,13 @@ const ENDS_STANDBY_CLUSTER: &str = "cannot remove standby_cluster: this would pr
     may still have a primary. Hint: use `matriarch promote-cluster`";
 
 /// Decides on the change in this state. A change without effect is answered with the present configuration, and one that adds
-/// `standby_cluster` starts a site switch.
+/// `standby_cluster` starts a site switch. `delayed` are the members that report `recovery_min_apply_delay`.
 pub(super) fn configure(
     change: &str,
     whole: bool,
     if_match: Option<&str>,
     state: &State,
+    delayed: &[MemberName],
     wall_ms: u64,
 ) -> Result<Decision, Refusal> {
     if state.config.is_empty() {
@@ -63,6 +65,7 @@ pub(super) fn configure(
         ));
     }
     matriarch_core::decide::sites::check_settings(state, &old, &settings)?;
+    matriarch_core::decide::sync::check_delays(state, delayed, &old, &settings)?;
     upgrade::check_settings(state, &old, &settings)?;
     let was_standby = old.standby_cluster.is_some();
     match (was_standby, settings.standby_cluster.is_some()) {
@@ -172,7 +175,7 @@ mod tests {
             config: r#"{"ttl":20,"loop_wait":2}"#.to_owned(),
             ..State::default()
         };
-        match configure(change, whole, None, &state, 0) {
+        match configure(change, whole, None, &state, &[], 0) {
             Err(refusal) => (None, refusal.into()),
             Ok(Decision::Answer(done)) => (None, done),
             Ok(Decision::Propose(act, _, _, done)) => (Some(*act), done),
@@ -235,7 +238,7 @@ mod tests {
                 RequestResult::text(matriarch_core::cluster::ResultCode::Unsuitable, why)
             )
         );
-        let empty = configure("{}", false, None, &State::default(), 0);
+        let empty = configure("{}", false, None, &State::default(), &[], 0);
         assert!(matches!(empty, Err(refusal) if refusal.status == ResultCode::Unavailable));
     }
 
@@ -249,7 +252,7 @@ mod tests {
             .procedures
             .push(crate::api::fixtures::upgrade(state.revision));
         let refusal = |change, state: &State| {
-            configure(change, false, None, state, 0)
+            configure(change, false, None, state, &[], 0)
                 .err()
                 .map(|refusal| refusal.status)
         };
@@ -278,7 +281,7 @@ mod tests {
             (&format!("\"other\", {current_tag}"), 20, true),
             (&format!("W/{current_tag}"), 20, false),
         ] {
-            let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), 0);
+            let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), &[], 0);
             assert_eq!(
                 matches!(decision, Ok(Decision::Propose(..))),
                 allowed,

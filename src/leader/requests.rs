@@ -288,7 +288,23 @@ impl ClusterRequests {
                 config,
                 whole,
                 if_match,
-            } => configure(config, *whole, if_match.as_deref(), state, wall_ms),
+            } => {
+                let delayed = self.reports.look(&agreed, now, wall_ms, |view| {
+                    let delayed = view
+                        .reports
+                        .iter()
+                        .filter(|(_, it)| it.report.monitoring.delays_replay());
+                    Vec::from_iter(delayed.map(|(name, _)| name.clone()))
+                });
+                configure(
+                    config,
+                    *whole,
+                    if_match.as_deref(),
+                    state,
+                    &delayed.unwrap_or_default(),
+                    wall_ms,
+                )
+            }
             ClusterRequest::Switchover(asked) => with_reports(&|view| switchover::ask(view, asked, received)),
             ClusterRequest::Remove {
                 member,

@@ -9,6 +9,7 @@ use super::start_error::StartErrorCapture;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, Settings, Shared, transient};
 use matriarch_core::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
+use matriarch_core::decide::sync;
 use matriarch_core::node::DesiredConfig;
 use matriarch_guard::{Guard, StartSpec, WatchdogState};
 use matriarch_postgres::{self as postgres, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
@@ -476,10 +477,14 @@ impl PostgresOps {
         let is_new = |(name, value): &(&String, &String)| before.parameters.get(*name) != Some(*value);
         let fresh = after.parameters.iter().filter(is_new);
         let fresh = fresh.map(|(name, value)| (name.clone(), value.clone()));
-        let refused = self
+        let mut refused = self
             .filter
             .refuses(&fresh.collect(), &before, &after, Scope::ThisNode)
             .await;
+        let conflict = |file: &Config, effective: &Effective| {
+            sync::delay_conflict(&file.name, &file.tags, settings).filter(|_| effective.delays_replay())
+        };
+        refused.extend(conflict(file, &after).filter(|_| conflict(&self.settings.config, &before).is_none()));
         if refused.is_empty() { Ok(()) } else { Err(refused) }
     }
 

@@ -193,7 +193,7 @@ async fn a_switchover_that_cannot_catch_up_disturbs_no_client_and_a_stop_prepare
 async fn neither_a_session_that_does_not_end_nor_the_archiver_prolongs_the_pause() {
     let mut options = Options::synchronous("quorum").with("switchover_grace: 1");
     options.parameters = vec!["archive_mode: 'on'", "archive_command: 'sleep 3'"];
-    let cluster = TestCluster::start(3, options).await;
+    let mut cluster = TestCluster::start(3, options).await;
     let (old, _) = cluster.await_separate_raft_leader(RETURN_S).await;
     let node = &cluster.nodes[old];
     let to = cluster.others(old)[0];
@@ -220,6 +220,84 @@ async fn neither_a_session_that_does_not_end_nor_the_archiver_prolongs_the_pause
         node.log()
     );
     assert_eq!(cluster.await_converged(RETURN_S).await, to);
+    cluster.fill_wal(to, 8).await;
+    cluster.nodes[to].terminate();
+    cluster.nodes[to].await_exit().await;
+    let log = cluster.nodes[to].log();
+    assert!(log.contains("archived after the switchover"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strict_mode_does_not_rely_on_a_delayed_standby() {
+    const CONFLICT: &str = "conflicts with synchronous_mode_strict";
+    let (cluster, old, [_, late]) = start().await;
+    let (primary, node) = (&cluster.nodes[old], &cluster.nodes[late]);
+    let plain = std::fs::read_to_string(node.file()).unwrap();
+    let delayed = plain.replace(
+        "\npostgresql:\n",
+        "\npostgresql:\n  recovery_conf: {recovery_min_apply_delay: 1h}\n",
+    );
+    let scope = cluster.patroni_field(late, "/patroni/scope").await;
+    let reload = async |text: &str| {
+        std::fs::write(node.file(), text).unwrap();
+        node.try_command(&format!("reload --force {scope} {}", node.name))
+            .await
+            .1
+    };
+    let strict = "edit-config --force -s synchronous_mode_strict=true";
+    let await_quorum = async |has_late: bool| {
+        let names = async || {
+            cluster
+                .sql("SHOW synchronous_standby_names")
+                .await
+                .contains(&node.name)
+                == has_late
+        };
+        cluster.until("the synchronous standbys", RETURN_S, names).await;
+    };
+    reload(&delayed).await;
+    await_quorum(false).await;
+    let (_, output) = primary.try_command(strict).await;
+    assert!(output.contains(CONFLICT), "{output}");
+
+    reload(&plain).await;
+    await_quorum(true).await;
+    primary.command(strict).await;
+    let (_, output) = primary
+        .try_command("edit-config --force -s postgresql.recovery_conf.recovery_min_apply_delay=1h")
+        .await;
+    assert!(output.contains(CONFLICT), "{output}");
+    let is_strict = async || {
+        cluster
+            .get_latest(late, "/config")
+            .await
+            .contains("synchronous_mode_strict")
+    };
+    cluster.until("strict mode", RETURN_S, is_strict).await;
+    let output = reload(&delayed).await;
+    assert!(output.contains(CONFLICT), "{output}");
+    let file = node.file().display().to_string();
+    let fails = async || {
+        matriarch_chaos::node::matriarch(&["check", &file])
+            .await
+            .1
+            .contains(CONFLICT)
+    };
+    cluster.until("the error of check", RETURN_S, fails).await;
+
+    // This cannot be refused.
+    std::fs::write(node.file(), plain).unwrap();
+    for sql in [
+        "ALTER SYSTEM SET recovery_min_apply_delay = '1h'",
+        "SELECT pg_reload_conf()",
+    ] {
+        node.postgres.sql(sql).await.unwrap();
+    }
+    let is_reported = async || {
+        let (_, status) = primary.try_command("status").await;
+        status.contains("cannot-serve") && status.contains("commits would wait for a standby")
+    };
+    cluster.until("the warnings", RETURN_S, is_reported).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

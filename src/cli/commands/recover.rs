@@ -13,11 +13,12 @@ use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::survivor::SurvivorData;
 use matriarch_core::cluster::{MemberName, Pause, Settings, State};
-use matriarch_core::config::{self, Config, Effective};
+use matriarch_core::config::{self, APPLY_DELAY, Config, Effective};
 use matriarch_core::decide::lease;
 use matriarch_core::node::LastSeen;
 use matriarch_postgres::{DataDir, Postgres, PostgresError};
 use matriarch_raft::{Recovered, StartError};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,17 +156,16 @@ async fn read_data(config: &Config, settings: &Settings) -> Result<SurvivorData,
 }
 
 /// Whether the next start would delay replay: by `ALTER SYSTEM`, else by the configuration, else by PostgreSQL's own files.
-fn is_delayed(postgres: &Postgres, effective: &Effective) -> Result<bool, PostgresError> {
-    const NAME: &str = "recovery_min_apply_delay";
-    let altered = postgres.conf().altered();
-    let given = [&altered, &effective.recovery, &effective.parameters]
-        .into_iter()
-        .find_map(|values| values.get(NAME));
-    let delay = match given {
-        Some(delay) => Some(delay.clone()),
-        None => postgres.conf().value(NAME)?,
-    };
-    Ok(delay.is_some_and(|delay| config::seconds(&delay) != Some(0)))
+pub(super) fn is_delayed(postgres: &Postgres, effective: &Effective) -> Result<bool, PostgresError> {
+    let own = postgres.conf().value(APPLY_DELAY)?;
+    let own = BTreeMap::from_iter(own.map(|delay| (APPLY_DELAY.to_owned(), delay)));
+    let sets = [
+        &postgres.conf().altered(),
+        &effective.recovery,
+        &effective.parameters,
+        &own,
+    ];
+    Ok(config::delays_replay(sets) == Some(true))
 }
 
 /// What the operator must make sure of, and what is lost.

@@ -66,6 +66,12 @@ impl Monitoring {
             .is_some_and(|it| it.is_read_only)
     }
 
+    /// See [`ServerMeasurements::delays_replay`]; false without a measurement.
+    pub fn delays_replay(&self) -> bool {
+        let server = self.measurements.as_ref().and_then(|all| all.server.as_ref());
+        server.is_some_and(|it| it.delays_replay)
+    }
+
     /// See [`ServerMeasurements::archiving`].
     pub fn archiving(&self) -> Option<Archiving> {
         self.measurements.as_ref()?.server.as_ref()?.archiving

@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 /// The first major version whose standbys synchronize logical replication slots by themselves.
 pub const SYNCHRONIZES_SLOTS: u32 = 17;
 
+/// The parameter that delays replay.
+pub const APPLY_DELAY: &str = "recovery_min_apply_delay";
+
 /// The merged PostgreSQL settings of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effective {
@@ -36,7 +39,18 @@ pub struct Effective {
     pub refused: BTreeMap<String, Option<String>>,
 }
 
+/// Whether `recovery_min_apply_delay` is above zero in the first of these sets of parameters that has it; `None` if none has.
+pub fn delays_replay<'a>(sets: impl IntoIterator<Item = &'a BTreeMap<String, String>>) -> Option<bool> {
+    let delay = sets.into_iter().find_map(|set| set.get(APPLY_DELAY))?;
+    Some(delay.contains(|digit| matches!(digit, '1'..='9')))
+}
+
 impl Effective {
+    /// Whether these settings delay the replay of a standby.
+    pub fn delays_replay(&self) -> bool {
+        delays_replay([&self.recovery, &self.parameters]) == Some(true)
+    }
+
     /// Leaves out parameters that the server refuses: each keeps the value with which the server last ran, or the server's
     /// default.
     pub fn leave_out(&mut self, refused: &BTreeMap<String, Option<String>>) {

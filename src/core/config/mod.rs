@@ -84,7 +84,9 @@ pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
 pub use backup::{BackupConfig, FormerParameters, Retention, archive_method};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{changed_commands, without_commands};
-pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective, overridden_settings};
+pub use effective::{
+    APPLY_DELAY, Effective, SYNCHRONIZES_SLOTS, delays_replay, effective, overridden_settings,
+};
 pub use gucs::is_unknown_to;
 pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 pub use log::Log;

@@ -31,9 +31,10 @@ use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{
-    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Report, Settings, State,
-    Sync, SyncMode, Test,
+    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Refusal, Report, Settings,
+    State, Sync, SyncMode, Tags, Test, refusal,
 };
+use crate::config;
 use std::cmp::Reverse;
 
 /// A value of `synchronous_standby_names` that blocks all commits, because no member can have this name.
@@ -409,6 +410,7 @@ fn choose_quorum(
 pub fn is_avoided(state: &State, standby: &Report, primary: Option<&Report>) -> bool {
     state.collation_mismatches.contains_key(standby.member())
         || standby.unpromotable.is_some()
+        || standby.monitoring.delays_replay()
         || defects(standby, primary)
             .iter()
             .any(|(defect, _)| *defect >= Defect::MissingLibrary)
@@ -417,9 +419,47 @@ pub fn is_avoided(state: &State, standby: &Report, primary: Option<&Report>) -> 
 /// Whether a member may acknowledge commits. One that may never be promoted does not: an election could need its
 /// data.
 pub fn may_acknowledge(member: &Member) -> bool {
-    let tags = &member.info.tags;
-    let may_lead = tags.allow_promotion();
-    !member.is_witness() && !tags.nosync && tags.sync_priority > 0 && may_lead
+    !member.is_witness() && allows_acknowledging(&member.info.tags)
+}
+
+fn allows_acknowledging(tags: &Tags) -> bool {
+    !tags.nosync && tags.sync_priority > 0 && tags.allow_promotion()
+}
+
+/// Why a member with these tags must not have `recovery_min_apply_delay`, with the remedy; `None` if it may.
+pub fn delay_conflict(name: &MemberName, tags: &Tags, settings: &Settings) -> Option<String> {
+    let is_strict = settings.synchronous_mode != SyncMode::Off && settings.synchronous_mode_strict;
+    (is_strict && allows_acknowledging(tags)).then(|| {
+        format!(
+            "recovery_min_apply_delay on {name} conflicts with synchronous_mode_strict: after a change of primary, commits could wait \
+             for that delay. Hint: set tags.nofailover in the node file of {name}, or remove one of the two settings"
+        )
+    })
+}
+
+/// Checks a change of the dynamic configuration against the members that are known to delay their replay.
+///
+/// # Errors
+/// It introduces a [`delay_conflict`].
+pub fn check_delays(
+    state: &State,
+    delayed: &[MemberName],
+    old: &Settings,
+    new: &Settings,
+) -> Result<(), Refusal> {
+    let conflict = |member: &Member, settings: &Settings| {
+        let info = &member.info;
+        let shared = &settings.postgresql;
+        let is_delayed = delayed.contains(&info.name)
+            || config::delays_replay([&shared.recovery_conf, &shared.parameters]) == Some(true);
+        delay_conflict(&info.name, &info.tags, settings).filter(|_| is_delayed)
+    };
+    let members = state.members.values();
+    let mut fresh = members
+        .filter(|it| !it.is_witness() && !state.is_removed(&it.info.name) && conflict(it, old).is_none());
+    fresh
+        .find_map(|member| conflict(member, new))
+        .map_or(Ok(()), |why| Err(refusal!(Unsuitable, "{why}")))
 }
 
 #[cfg(test)]

@@ -113,7 +113,12 @@ pub fn outage_without(
     if let Some((name, (Defect::MissingLibrary | Defect::UnusableDatabase, why))) = next.zip(defect) {
         return Some(format!("{name} would be promoted, but {why}"));
     }
-    let is_blocked = state.sync.current().is_some_and(Quorum::is_blocked);
+    // A delayed standby follows a new primary only after its delay.
+    let follows = |name: &&MemberName| !reports.get(name).is_some_and(|it| it.monitoring.delays_replay());
+    let is_late = |quorum: &Quorum| quorum.members.keys().filter(follows).count() < quorum.count as usize;
+    let is_blocked = state.sync.current().is_some_and(|quorum| {
+        quorum.is_blocked() || next.is_some() && settings.synchronous_mode_strict && is_late(quorum)
+    });
     is_blocked.then(|| "commits would wait for a standby, because synchronous_mode_strict is on".to_owned())
 }
 

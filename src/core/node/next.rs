@@ -126,6 +126,7 @@ impl Core {
         let has_standby = self.shutdown.as_ref().is_some_and(|it| it.has_standby);
         Stop::Leaving {
             patience_s: bound.unwrap_or(if has_standby { HAND_OVER_S } else { LEAVE_S }),
+            has_standby,
         }
     }
 

@@ -96,6 +96,8 @@ pub enum Stop {
     Leaving {
         /// Time for a fast shutdown, seconds.
         patience_s: u64,
+        /// Whether a standby is waiting to take over.
+        has_standby: bool,
     },
     /// Another member becomes primary.
     Switchover {

@@ -12,6 +12,7 @@ use super::Core;
 use super::observation::{Observation, STALE_MS};
 use super::operation::Operation;
 use crate::cluster::{ClusterRole, MemberName, Rebuild, RewindSource, WalEnd};
+use crate::config;
 use crate::decide::duty::{Duty, Process};
 
 const RESTORE_COMMAND: &str = "restore_command";
@@ -105,13 +106,8 @@ impl Core {
             }
         };
         // A rewind would bring a delayed standby up to date.
-        let is_delayed = [
-            &section.recovery,
-            &observed.effective.recovery,
-            &observed.effective.parameters,
-        ]
-        .into_iter()
-        .any(|settings| settings.contains_key("recovery_min_apply_delay"));
+        let is_delayed =
+            observed.effective.delays_replay() || config::delays_replay([&section.recovery]) == Some(true);
         let why = remote.divergence(end)?;
         let is_permitted = observed.effective.remove_on_diverged_timelines != Some(false)
             || observed.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;

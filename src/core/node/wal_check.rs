@@ -381,11 +381,7 @@ fn uses_data(duty: &Duty) -> bool {
 
 /// Whether replay waits because of a pause, a delay or a query.
 pub(super) fn is_held_up(observed: &Observation) -> bool {
-    let delays = observed
-        .effective
-        .recovery
-        .contains_key("recovery_min_apply_delay");
-    delays
+    observed.effective.delays_replay()
         || observed
             .probe()
             .is_some_and(|probe| probe.replay_paused || probe.replay_conflict)

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Time that PostgreSQL gets to end its child processes before all are killed.
 const IMMEDIATE: Duration = Duration::from_millis(100);
 
-/// How long a switchover waits for the archiver alone, ms. The two primaries archive what is left, as after a failover.
+/// How long a primary whose successor is waiting waits for the archiver alone, ms. The two primaries archive what is left, as after a failover.
 const ARCHIVER_MS: u64 = 500;
 
 /// Ends all processes of the data directory at once.
@@ -38,18 +38,25 @@ pub(super) async fn hand_over(
     {
         tracing::debug!("{why}");
     }
-    stop_for(ops, to, timeout).await
+    stop_for(ops, to, to.is_some(), timeout).await
 }
 
 /// Stops PostgreSQL by a fast shutdown, or at once if that takes longer than `timeout`.
 pub(super) async fn stop(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
-    stop_for(ops, None, timeout).await
+    stop_for(ops, None, false, timeout).await
 }
 
-async fn stop_for(ops: &PostgresOps, next: Option<&MemberName>, timeout: Duration) -> Result<(), Failure> {
+/// Like [`stop`]. `next` is the next primary, if it is known.
+pub(super) async fn stop_for(
+    ops: &PostgresOps,
+    next: Option<&MemberName>,
+    has_successor: bool,
+    timeout: Duration,
+) -> Result<(), Failure> {
     ops.scripts().before_stop().await;
     let unneeded = ops.session.unneeded_senders(next).await;
-    shut_down(ops, unneeded, next.map_or(u64::MAX, |_| ARCHIVER_MS), timeout).await
+    let archiver_ms = if has_successor { ARCHIVER_MS } else { u64::MAX };
+    shut_down(ops, unneeded, archiver_ms, timeout).await
 }
 
 /// Like [`stop`], for a shutdown that has already begun.

@@ -228,7 +228,10 @@ async fn perform(
         Operation::Fence(_) => to_result(demote::fence(&ops).await),
         Operation::Stop(stop) => to_result(match stop {
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
-            Stop::Leaving { patience_s } => demote::stop(&ops, Duration::from_secs(patience_s)).await,
+            Stop::Leaving {
+                patience_s,
+                has_standby,
+            } => demote::stop_for(&ops, None, has_standby, Duration::from_secs(patience_s)).await,
             Stop::Switchover { to, .. } => {
                 let proxies = Some(successors.proxies()).filter(|count| *count > 0);
                 demote::hand_over(&ops, Some(&to), proxies, STOP_PRIMARY).await
