@@ -1,14 +1,14 @@
 //! Measures how long the cluster had no primary before this node served: from the former primary's last sign of life to
 //! the opening of the gate here.
 
-use matriarch_core::cluster::{Epoch, Facts, Moment};
+use matriarch_core::cluster::{Epoch, Facts, Moment, Report, Test, TestProblem};
 
 /// Records which node serves when. Both ends are measured on this node's clock, so no clocks are compared. The beginning
 /// is known to within one report of the former primary, so a gap is never understated by more than `report_interval`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gap {
-    /// The newest epoch that was served, and when last.
-    served: Option<(Epoch, Moment)>,
+    /// The newest epoch that was served, when last, and for how many milliseconds its primary had been hanging then.
+    served: Option<(Epoch, Moment, u64)>,
     /// The epoch in which this node opened its gate, and the gap before it, ms.
     pub(super) measured: Option<(Epoch, u64)>,
 }
@@ -18,13 +18,13 @@ impl Gap {
     pub(super) fn observe(&mut self, facts: &Facts, now: Moment) -> Option<u64> {
         let mine = facts.lease.epoch;
         if facts.gate_open && facts.has_lease(now) {
-            if let Some((before, at)) = self.served
+            if let Some((before, at, hung_ms)) = self.served
                 && before < mine
             {
-                self.measured = Some((mine, now.since(at)));
-                log_change(facts, mine, now.since(at));
+                self.measured = Some((mine, now.since(at) + hung_ms));
+                log_change(facts, mine, now.since(at) + hung_ms);
             }
-            self.served = Some((mine, now));
+            self.served = Some((mine, now, hung_ms(&facts.report)));
         } else {
             self.served = self.served.max(served_by_others(facts));
         }
@@ -47,15 +47,31 @@ fn log_change(facts: &Facts, epoch: Epoch, pause_ms: u64) -> Option<()> {
     Some(())
 }
 
+/// For how long a primary has been unable to commit, although its gate may be open.
+fn hung_ms(report: &Report) -> u64 {
+    let still_commits = report
+        .self_tests
+        .as_ref()
+        .is_some_and(|tests| tests.still_commits);
+    let blocks =
+        |problem: &&TestProblem| matches!(problem.test, Test::Query | Test::DataDisk) && !still_commits;
+    report
+        .problems()
+        .filter(blocks)
+        .map(|problem| problem.failed_ms)
+        .max()
+        .unwrap_or(0)
+}
+
 /// The newest epoch that another node reports to serve, and when it did.
-fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment)> {
+fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment, u64)> {
     let others = facts
         .members
         .iter()
         .filter(|aged| *aged.report.member() != facts.me);
     let serving = others.filter_map(|aged| {
         let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
-        Some((aged.report.gate()?, at))
+        Some((aged.report.gate()?, at, hung_ms(&aged.report)))
     });
     serving.max()
 }
@@ -94,6 +110,25 @@ mod tests {
         assert_eq!(gap.observe(&taken_over(later), later), Some(1_150));
         // Another node is primary: this one has no gap to report.
         assert_eq!(gap.observe(&facts(1), later), None);
+    }
+
+    #[test]
+    fn the_gap_includes_the_time_for_which_the_old_primary_hung() {
+        let mut hanging = facts(1);
+        let problem = TestProblem {
+            test: Test::DataDisk,
+            peer: None,
+            detail: String::new(),
+            for_ms: 10_000,
+            failed_ms: 10_000,
+            is_error: false,
+        };
+        let members = Arc::make_mut(&mut hanging.members);
+        let tests = members[0].report.self_tests.get_or_insert_default();
+        tests.problems.push(problem);
+        let mut gap = Gap::default();
+        gap.observe(&hanging, NOW);
+        assert_eq!(gap.observe(&taken_over(NOW), NOW), Some(10_150));
     }
 
     #[test]

@@ -125,6 +125,12 @@ async fn damaged_or_missing_wal_shortens_the_window_whether_a_test_or_a_restore_
         .until("a new window", RETURN_S, async || window().await > Some(whole))
         .await;
     assert_eq!(side_copy(&cluster, 0, &["--to", "latest"]).await, "20000");
+
+    // The WAL of the backups themselves is removed.
+    let list = async || run(&cluster, 0, 0, &["backup", "list"]).await;
+    assert!(!list().await.contains("WAL missing"));
+    std::fs::rename(path.parent().unwrap(), &aside).unwrap();
+    assert!(list().await.contains("WAL missing"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

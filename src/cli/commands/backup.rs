@@ -147,6 +147,8 @@ async fn list(
             backup.kind
                 + if backup.has_errors || backup.is_damaged {
                     " (damaged)"
+                } else if backup.lacks_wal {
+                    " (WAL missing)"
                 } else {
                     ""
                 },

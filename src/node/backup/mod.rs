@@ -13,6 +13,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::config::{Config, Effective};
 use matriarch_core::node::Observation;
+use matriarch_core::procedure::backup::catalog::BackupInfo;
 use matriarch_core::procedure::backup::duty::{self, Job};
 use matriarch_core::procedure::backup::stanza::{self, Verdict};
 use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Filter, Finding, Search};
@@ -224,13 +225,15 @@ impl BackupTask {
                         };
                         serde_json::to_string(&input.find(&repository, &stanza, filter).await?)
                     }
-                    _ => serde_json::to_string(
-                        &stanza
-                            .backups
-                            .iter()
-                            .map(|(backup, _)| backup)
-                            .collect::<Vec<_>>(),
-                    ),
+                    _ => {
+                        let timeline = input.state.timeline().unwrap_or_default();
+                        let catalog = repository.catalog(&stanza, timeline).await?;
+                        let backups = stanza.backups.iter().map(|(backup, _)| BackupInfo {
+                            lacks_wal: catalog.lacks_wal_of(backup),
+                            ..backup.clone()
+                        });
+                        serde_json::to_string(&Vec::from_iter(backups))
+                    }
                 }
                 .map_err(Failure::permanent)
             };

@@ -964,6 +964,7 @@ fn parse_backup(backup: &Value, damaged: &BTreeSet<String>) -> Option<BackupInfo
         size: number(backup, "/info/size")?,
         stored: number(backup, "/info/repository/delta").unwrap_or(0),
         is_damaged: damaged.contains(text(backup, "/label")),
+        lacks_wal: false,
         has_errors: backup.get("error") == Some(&Value::Bool(true)),
         tablespaces: annotation.map(|oids| oids.split(',').filter_map(|oid| oid.parse().ok()).collect()),
     })

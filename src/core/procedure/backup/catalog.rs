@@ -29,6 +29,9 @@ pub struct BackupInfo {
     /// Whether its files in the repository are known to differ from their checksums.
     #[serde(default)]
     pub is_damaged: bool,
+    /// Whether the archive lacks WAL that its recovery must replay; set only for `matriarch backup list`.
+    #[serde(default)]
+    pub lacks_wal: bool,
     /// The OIDs of the tablespaces, if Matriarch took it.
     pub tablespaces: Option<BTreeSet<u32>>,
 }
@@ -206,6 +209,12 @@ impl Catalog {
     pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
         self.in_history()
             .filter(|backup| self.reach(backup.wal.start) >= backup.wal.end)
+    }
+
+    /// Whether this is an intact backup of this history that cannot be recovered.
+    pub fn lacks_wal_of(&self, backup: &BackupInfo) -> bool {
+        self.in_history().any(|own| own.label == backup.label)
+            && self.reach(backup.wal.start) < backup.wal.end
     }
 
     /// Whether a segment is missing between this backup and the end of the archive.
