@@ -2,10 +2,12 @@
 //!
 //! initdb writes these files into the data directory, and a base backup copies only that directory, without the links in it.
 //! If `config_dir` is elsewhere, the files are copied there. Backups are kept in the data directory under Patroni's names
-//! (`pg_hba.conf.backup`); a new copy restores missing files from them.
+//! (`pg_hba.conf.backup`); a new copy restores missing files from them, and with the operator's file, what that includes from `config_dir`.
 
+use super::syntax;
 use crate::{ConfFiles, PostgresError, files};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
 
 /// The files that are backed up. The first is never restored from its backup: Matriarch regenerates it.
 const FILES: [&str; 4] = [
@@ -14,6 +16,13 @@ const FILES: [&str; 4] = [
     "pg_hba.conf",
     "pg_ident.conf",
 ];
+
+const BASE: &str = FILES[1];
+/// The backup of what [`BASE`] includes from a separate `config_dir`, as the JSON of [`Included`].
+const INCLUDED: &str = "postgresql.includes.backup";
+
+/// The text of each file by its path in `config_dir`; `None` for a directory.
+type Included = BTreeMap<PathBuf, Option<String>>;
 
 const HBA: &str = "pg_hba.conf";
 /// The last pg_hba.conf with which a server started.
@@ -28,6 +37,9 @@ impl ConfFiles {
         let config = &setup.config_dir;
         if setup.has_separate_config_dir() && !files::exists(config) {
             files::make_private_dir(config, owner)?;
+        }
+        if setup.has_separate_config_dir() && !files::exists(&config.join(BASE)) {
+            self.restore_included()?;
         }
         for name in FILES {
             let place = config.join(name);
@@ -48,8 +60,51 @@ impl ConfFiles {
         Ok(())
     }
 
+    fn restore_included(&self) -> Result<(), PostgresError> {
+        let setup = self.postgres.setup();
+        let text = files::read(&setup.data_dir.join(INCLUDED))?;
+        let all: Option<Included> = text.and_then(|text| serde_json::from_str(&text).ok());
+        for (path, text) in all.iter().flatten().filter(|(path, _)| stays_inside(path)) {
+            let place = setup.config_dir.join(path);
+            let dir = place.parent().filter(|_| text.is_some()).unwrap_or(&place);
+            if !files::exists(dir) {
+                files::make_private_dir(dir, self.postgres.owner())?;
+            }
+            if let Some(text) = text.as_ref().filter(|_| !files::exists(&place)) {
+                files::replace(&place, text, self.postgres.owner())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn back_up_included(&self) -> Result<(), PostgresError> {
+        let setup = self.postgres.setup();
+        // PostgreSQL reports a file that it cannot read. The last backup is kept meanwhile.
+        let Ok(paths) = syntax::includes(&setup.config_dir.join(BASE)) else {
+            return Ok(());
+        };
+        let entry = |path: &PathBuf| {
+            let inner = path
+                .strip_prefix(&setup.config_dir)
+                .ok()
+                .filter(|it| stays_inside(it))?;
+            let text = if path.is_dir() {
+                None
+            } else {
+                Some(files::read(path).ok()??)
+            };
+            Some((inner.to_owned(), text))
+        };
+        let all: Included = paths.iter().filter_map(entry).collect();
+        let text = serde_json::to_string(&all).unwrap_or_default();
+        files::replace_changed(&setup.data_dir.join(INCLUDED), &text, self.postgres.owner()).map(drop)
+    }
+
     /// Backs up the configuration files in the data directory.
     pub(super) fn back_up(&self) -> Result<(), PostgresError> {
+        if self.postgres.setup().has_separate_config_dir() {
+            self.back_up_included()?;
+        }
         for name in FILES {
             if let Some(text) = files::read(&self.postgres.setup().config_dir.join(name))? {
                 let kept = self.postgres.data_dir().join(format!("{name}.backup"));
@@ -77,4 +132,9 @@ impl ConfFiles {
     pub fn last_valid_hba(&self) -> Option<PathBuf> {
         Some(self.postgres.setup().config_dir.join(LAST_VALID_HBA)).filter(|path| path.exists())
     }
+}
+
+/// Whether a relative path cannot lead out of its directory, except through a symbolic link.
+fn stays_inside(path: &Path) -> bool {
+    path.components().all(|part| matches!(part, Component::Normal(_)))
 }

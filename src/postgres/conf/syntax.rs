@@ -44,6 +44,16 @@ impl Setting {
 
 /// The settings of a file and of those that it includes, in the order in which PostgreSQL reads them.
 pub(crate) fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, PostgresError> {
+    read(file, depth, &mut Vec::new())
+}
+
+/// The files and directories that a file includes, directly or not. They need not exist.
+pub(super) fn includes(file: &Path) -> Result<Vec<PathBuf>, PostgresError> {
+    let mut included = Vec::new();
+    read(file, 0, &mut included).map(|_| included)
+}
+
+fn read(file: &Path, depth: usize, included: &mut Vec<PathBuf>) -> Result<Vec<Setting>, PostgresError> {
     let mut all = Vec::new();
     for line in files::read(file)?
         .filter(|_| depth <= DEPTH)
@@ -53,16 +63,16 @@ pub(crate) fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, Postgr
         let (name, word) = parts(line);
         let name = name.to_ascii_lowercase();
         let named = || file.with_file_name(line.split('\'').nth(1).unwrap_or(word));
+        let mut nested = Vec::new();
         match name.as_str() {
-            "include" | "include_if_exists" => all.extend(settings(&named(), depth + 1)?),
+            "include" | "include_if_exists" => nested.push(named()),
             "include_dir" => {
                 let names = files::names(&named())?.unwrap_or_default();
-                for name in names
+                let names = names
                     .iter()
-                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'))
-                {
-                    all.extend(settings(&named().join(name), depth + 1)?);
-                }
+                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'));
+                nested.extend(names.map(|name| named().join(name)));
+                included.push(named());
             }
             _ if is_name(&name) => all.push(Setting {
                 file: file.to_owned(),
@@ -70,6 +80,10 @@ pub(crate) fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, Postgr
                 line: line.to_owned(),
             }),
             _ => {}
+        }
+        for path in nested {
+            all.extend(read(&path, depth + 1, included)?);
+            included.push(path);
         }
     }
     Ok(all)

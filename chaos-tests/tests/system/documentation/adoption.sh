@@ -91,6 +91,8 @@ grep -q 'own values of .*archive_command.*max_connections' "$WORK/checked" || fa
 step own '2. Generate the node files|2'
 step $N1 '3. Copy the configuration|1'
 step own '3. Copy the configuration|2'
+# This standby must get the configuration with its clone.
+on $N2 "rm -r $CONF/*"
 for machine in $N2 $N3; do step $machine '4. Start the cluster|1'; done
 stopped=$(date +%s%3N)
 step $N1 '4. Start the cluster|2'
