@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -252,7 +252,7 @@ async fn exchange_as(
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().unwrap_or(REST_PORT);
     let timed_out = || unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()));
-    let stream = timeout(REQUEST_TIMEOUT, TcpStream::connect((bare, port)))
+    let stream = timeout(REQUEST_TIMEOUT, matriarch_resolver::connect(bare, port))
         .await
         .map_err(|_| timed_out())?
         .map_err(|error| unreachable(error.to_string()))?;

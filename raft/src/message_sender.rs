@@ -27,7 +27,6 @@ impl MessageSender {
         let accept_all = Arc::new(|_: &str, _: &[String], _: &str| Ok(()));
         let credentials = Credentials::new(settings, settings.self_addr.clone(), accept_all)?;
         let dialer = Dialer {
-            resolver: Default::default(),
             credentials: Arc::new(credentials),
             identity: Arc::new(RwLock::new(Identity::default())),
             sequence: Arc::default(),

@@ -107,7 +107,6 @@ pub(crate) fn assemble(
         Arc::new(move |exclusion| place.exclude(&settings, &exclusion))
     };
     let dialer = Dialer {
-        resolver: Default::default(),
         credentials: credentials.clone(),
         identity: place.identity.clone(),
         sequence,

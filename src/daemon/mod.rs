@@ -34,7 +34,7 @@ use crate::renewal::Renewal;
 use crate::vip;
 use matriarch_base::clock;
 use matriarch_base::sys;
-use matriarch_core::cluster::{Facts, Report, Settings, State};
+use matriarch_core::cluster::{Facts, MemberHosts, Report, Settings, State};
 use matriarch_core::config::{Config, PostgresConfig, RaftConfig};
 use matriarch_core::node::{LeaderAnswer, Unfit};
 use matriarch_guard::{Guard, GuardError, GuardOptions, Signal};
@@ -193,6 +193,35 @@ struct Controls {
     journal: Logging,
     threads: Threads,
     certificates: Changes,
+}
+
+/// Keeps the addresses of the members' host names known, until the result is dropped.
+fn resolve_members(config: &Config, state: watch::Receiver<Arc<State>>) -> tokio::task::JoinSet<()> {
+    let file = config.raft.data_dir.join(matriarch_resolver::FILE);
+    matriarch_resolver::load(&file);
+    let partners = config.raft.partner_addrs.clone();
+    let partners = Vec::from_iter(
+        partners
+            .iter()
+            .map(|address| matriarch_resolver::host_of(address).to_owned()),
+    );
+    let hosts = move || {
+        let state = state.latest();
+        let mut hosts = partners.clone();
+        for info in state.members.values().map(|member| &member.info) {
+            hosts.extend(MemberHosts::from(info).hosts);
+            let url = info.api_url.parse::<axum::http::Uri>().ok();
+            hosts.extend(url.and_then(|url| Some(url.host()?.trim_matches(['[', ']']).to_owned())));
+        }
+        // The state is empty until the Raft store is open.
+        if state.members.is_empty() {
+            hosts.extend(matriarch_resolver::all().keys().cloned());
+        }
+        hosts
+    };
+    let mut task = tokio::task::JoinSet::new();
+    task.spawn(matriarch_resolver::refresh(hosts, Some(file)));
+    task
 }
 
 /// Creates the Raft directory for the daemon's user only: it holds the log, the guard's socket and the ledger.
@@ -420,6 +449,7 @@ async fn live(
         keeper: node,
         real_time,
     } = controls.threads;
+    let _resolver = resolve_members(&config, state_rx.clone());
     let joining = Group::start(
         raft_settings(&config, may_form, real_time),
         replica,

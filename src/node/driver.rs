@@ -777,6 +777,7 @@ fn observe_server(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) ->
         why_not_started: ops.why_not_started(),
         refuses_login: ops.session.connections.refused(),
         conninfo: ops.conninfo(),
+        addresses: matriarch_resolver::all(),
         barred: ops.watchdog_error(false),
         unwatched: ops.watchdog_lost(),
         target_activity: ops.target.activity(),

@@ -32,7 +32,6 @@ pub mod lateness;
 pub mod ledger;
 mod local_settings;
 pub mod machine;
-mod member_addresses;
 mod monitor;
 mod operations;
 mod periodic;

@@ -6,16 +6,15 @@ use matriarch_core::node::Primary;
 use matriarch_raft::Group;
 use std::io::ErrorKind;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// Timeout of a connection attempt on a local network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// What the primary's node answers.
 pub(super) async fn reach(primary: &Primary, group: &Group) -> Reachability {
-    let address = primary.postgres.to_string();
+    let server = &primary.postgres;
     let timeout = CONNECT_TIMEOUT + group.longest_round_trip();
-    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+    match tokio::time::timeout(timeout, matriarch_resolver::connect(&server.host, server.port)).await {
         Ok(Ok(_)) => Reachability::Answers,
         Ok(Err(why)) if why.kind() == ErrorKind::ConnectionRefused => {
             if group.is_refused_by(primary.id, timeout).await {

@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc::Sender;
 
 /// Timeout of a TCP connection. It is five times the longest round trip that a cluster supports.
@@ -145,7 +144,12 @@ fn carrier(vip: &Vip) -> CheckResult {
 
 /// PostgreSQL logs no error for a connection that is closed before its first byte.
 async fn connect(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
-    let why = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint.to_string())).await {
+    let why = match tokio::time::timeout(
+        CONNECT_TIMEOUT,
+        matriarch_resolver::connect(&endpoint.host, endpoint.port),
+    )
+    .await
+    {
         Ok(Ok(_)) => return CheckResult::Passed,
         Ok(Err(why)) => why.to_string(),
         Err(_) => "timed out".to_owned(),
@@ -159,8 +163,11 @@ async fn connect(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
 /// names no user, so the server then closes the connection, without having needed a password, a lock or its disk.
 async fn transfer(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
     const PROTOCOL_3_0: u32 = 3 << 16;
-    let Ok(Ok(mut stream)) =
-        tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint.to_string())).await
+    let Ok(Ok(mut stream)) = tokio::time::timeout(
+        CONNECT_TIMEOUT,
+        matriarch_resolver::connect(&endpoint.host, endpoint.port),
+    )
+    .await
     else {
         // `connect` reports that.
         return CheckResult::Passed;

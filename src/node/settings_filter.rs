@@ -17,6 +17,7 @@ use matriarch_postgres::{self as postgres, HbaChange, Postgres, PostgresError, R
 use matriarch_watch::Latest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
@@ -95,7 +96,6 @@ pub(super) struct SettingsFilter {
     pub(super) rejections: watch::Sender<Vec<String>>,
     /// The members that `pg_hba.conf` must admit.
     pub(super) members: watch::Sender<Vec<MemberHosts>>,
-    addresses: super::member_addresses::MemberAddresses,
 }
 
 impl SettingsFilter {
@@ -108,7 +108,6 @@ impl SettingsFilter {
             checked: Arc::default(),
             rejections: watch::Sender::default(),
             members: watch::Sender::default(),
-            addresses: Default::default(),
         }
     }
 
@@ -128,16 +127,6 @@ impl SettingsFilter {
 
     /// Leaves out the settings that this PostgreSQL refuses, so that none can prevent its start.
     pub(super) async fn accepted(&self, mut effective: Effective) -> Effective {
-        if effective
-            .pg_hba
-            .iter()
-            .flatten()
-            .any(|rule| rule.contains(postgres::MEMBERS))
-        {
-            let members = self.members.latest();
-            let hosts: Vec<String> = members.into_iter().flat_map(|member| member.hosts).collect();
-            self.addresses.refresh(hosts.iter()).await;
-        }
         let mut checked = self.checked.lock().await;
         let has_failed = !self.runs() && checked.begun.take().is_some();
         let given = self.trial(&effective);
@@ -198,12 +187,22 @@ impl SettingsFilter {
         parameters.extend(self.postgres.conf().altered());
         let members = self.members.latest();
         let hosts = || members.iter().flat_map(|member| &member.hosts);
+        // A connection to any address of 127.0.0.0/8 comes from 127.0.0.1.
+        let source = |ip: &IpAddr| match ip {
+            IpAddr::V4(ip) if ip.is_loopback() => Ipv4Addr::LOCALHOST.into(),
+            other => *other,
+        };
+        let addresses = members
+            .iter()
+            .flat_map(|member| &member.addresses)
+            .map(source)
+            .collect();
         Trial {
             parameters,
             hba: effective
                 .pg_hba
                 .as_ref()
-                .map(|lines| postgres::expand_members(lines, hosts(), &self.addresses.all())),
+                .map(|lines| postgres::expand_members(lines, hosts(), &addresses)),
             ident: effective.pg_ident.clone(),
             ..Trial::default()
         }

@@ -15,7 +15,6 @@ use matriarch_watch::Latest;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// PostgreSQL closes the connection as soon as it has sent the signal, which is at once.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -40,7 +39,7 @@ pub(crate) async fn pass_on(proxy: &ProxyState, key: &BackendKey, is_encrypted: 
 }
 
 async fn connect_to_peer(peer: &str, has_header: bool, is_encrypted: bool) -> io::Result<Stream> {
-    let mut stream = TcpStream::connect(peer).await?;
+    let mut stream = matriarch_resolver::connect_to(peer).await?;
     if has_header {
         stream.write_all(&proxy_protocol::LOCAL).await?;
     }

@@ -18,7 +18,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 
 /// The request code, in place of a protocol version. PostgreSQL's own request codes have 1234 in the upper half.
 pub(crate) const REQUEST: u32 = 0x4d54_0001;
@@ -88,7 +87,7 @@ pub(crate) async fn run(proxy: Arc<ProxyState>) {
 }
 
 async fn ask(peer: &str, options: &ProxyOptions) -> io::Result<PeerStatus> {
-    let mut stream = TcpStream::connect(peer).await?;
+    let mut stream = matriarch_resolver::connect_to(peer).await?;
     let mut request = Vec::new();
     if options.proxy_protocol {
         request.extend_from_slice(&proxy_protocol::LOCAL);

@@ -6,6 +6,7 @@ use super::messages::NAMES;
 use super::state::ProxyState;
 use matriarch_base::helper::{ControlSocket, run_detached};
 use matriarch_base::sys;
+use matriarch_watch::Latest;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::ffi::OsString;
 use std::io;
@@ -70,6 +71,15 @@ fn serve(socket: ControlSocket, dir: &Path) -> io::Result<()> {
         .enable_all()
         .build()?;
     runtime.spawn(super::admission::save(proxy.clone(), dir.to_owned()));
+    let routes = proxy.routes.subscribe();
+    let hosts = move || {
+        let routes = routes.latest();
+        let servers = routes.all.iter().map(|server| server.host.as_str());
+        let peers = routes.peers.iter().map(|peer| matriarch_resolver::host_of(peer));
+        servers.chain(peers).map(str::to_owned).collect()
+    };
+    matriarch_resolver::load(&dir.join(matriarch_resolver::FILE));
+    runtime.spawn(matriarch_resolver::refresh(hosts, None));
     let outcome = runtime.block_on(ControlLoop::new(proxy, workers).run(socket));
     // A write or a name lookup may hang.
     runtime.shutdown_background();

@@ -259,7 +259,7 @@ pub(crate) async fn connect_tls(
 
 /// Connects to a server within a time limit.
 pub(crate) async fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
-    let connecting = TcpStream::connect((endpoint.host.as_str(), endpoint.port));
+    let connecting = matriarch_resolver::connect(&endpoint.host, endpoint.port);
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await??;
     super::listener::prepare(&stream)?;
     Ok(stream)

@@ -112,6 +112,7 @@ impl Node {
     fn upstream(&self, me: &str) -> Upstream {
         Upstream {
             host: self.endpoint.host.clone(),
+            addresses: Vec::new(),
             port: self.endpoint.port,
             slot: Some(slot_name(me)),
             alias: None,

@@ -1,9 +1,8 @@
 //! Where the peer port listens, where the peers are, and a test of a partner's port for `matriarch check`.
 
-use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpStream, lookup_host};
@@ -21,57 +20,6 @@ const DEADLINE: Duration = Duration::from_secs(3);
 
 async fn resolve(addr: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(timeout(DEADLINE, lookup_host(addr)).await??.collect())
-}
-
-/// The last addresses of the peers that have host names. An election opens connections, and must not depend on the name server.
-#[derive(Clone, Default)]
-pub(crate) struct Resolver(Arc<Mutex<HashMap<String, Known>>>);
-
-#[derive(Default)]
-struct Known {
-    addresses: Vec<SocketAddr>,
-    is_refreshing: bool,
-}
-
-impl Resolver {
-    /// Connects to the last known addresses, and looks the name up again for the next connection.
-    pub(crate) async fn connect(&self, addr: &str) -> io::Result<TcpStream> {
-        if let Ok(literal) = addr.parse::<SocketAddr>() {
-            return TcpStream::connect(literal).await;
-        }
-        let (mut addresses, was_refreshing) = {
-            let mut all = self.lock();
-            let known = all.entry(addr.to_owned()).or_default();
-            (
-                known.addresses.clone(),
-                std::mem::replace(&mut known.is_refreshing, true),
-            )
-        };
-        // The task also finishes a lookup that takes longer than the caller waits.
-        let refresh = (!was_refreshing).then(|| tokio::spawn(self.clone().refresh(addr.to_owned())));
-        if addresses.is_empty() {
-            addresses = match refresh {
-                Some(refresh) => refresh.await??,
-                None => lookup_host(addr).await?.collect(),
-            };
-        }
-        TcpStream::connect(addresses.as_slice()).await
-    }
-
-    async fn refresh(self, addr: String) -> io::Result<Vec<SocketAddr>> {
-        let found = lookup_host(&addr).await.map(Vec::from_iter);
-        let mut all = self.lock();
-        let known = all.entry(addr).or_default();
-        known.is_refreshing = false;
-        if let Ok(found) = &found {
-            known.addresses.clone_from(found);
-        }
-        found
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Known>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The addresses on which the peer port tries to listen, in this order.
@@ -142,23 +90,5 @@ pub async fn check_partner(settings: &Settings, addr: &str) -> Result<(), Partne
         )),
         Ok(Err(refusal)) => Err(PartnerError::Handshake(refusal.to_string())),
         Err(_) => Err(PartnerError::Unreachable(ErrorKind::TimedOut.into())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_name_that_no_longer_resolves_keeps_its_address() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let resolver = Resolver::default();
-        // It fails without a query.
-        let name = "no-port";
-        assert!(resolver.connect(name).await.is_err());
-        resolver.lock().entry(name.to_owned()).or_default().addresses = vec![listener.local_addr().unwrap()];
-        for _ in 0..2 {
-            resolver.connect(name).await.unwrap();
-        }
     }
 }

@@ -97,7 +97,6 @@ pub(crate) struct Dialer {
     pub(crate) introduce: Introduce,
     pub(crate) on_exclusion: OnExclusion,
     pub(crate) throttle: Throttle,
-    pub(crate) resolver: super::address::Resolver,
     /// Members whose peer port refused the last connection.
     pub(crate) refusing: watch::Sender<BTreeSet<u64>>,
     /// The simulated network that replaces connections.
@@ -126,7 +125,7 @@ impl Dialer {
     }
 
     pub(crate) async fn dial(&self, addr: &str, to: u64, lane: Lane) -> Result<Frames, String> {
-        let called = timeout(self.connect, self.resolver.connect(addr)).await;
+        let called = timeout(self.connect, matriarch_resolver::connect_to(addr)).await;
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
         self.note_refusal(to, refuses);
         let tcp = called
@@ -486,7 +485,6 @@ mod tests {
     #[tokio::test]
     async fn a_connection_whose_answer_is_late_is_used_again() {
         let dialer = Dialer {
-            resolver: Default::default(),
             credentials: auth::tests::credentials(&["x"], "a", None),
             identity: Arc::default(),
             sequence: Arc::default(),

@@ -3,7 +3,7 @@
 //! The check starts no daemon, writes no configuration, and binds ports and contacts the other nodes only to see whether it can.
 
 use crate::api;
-use crate::certificates::Certificates;
+use crate::certificates::{Certificates, lacks_name};
 use crate::cli::output::yaml;
 use crate::cli::{CliError, Console};
 use crate::daemon;
@@ -12,6 +12,7 @@ use crate::node::ledger::{Ledger, LedgerError};
 use clap::Args;
 use matriarch_core::cluster::{Settings, SyncMode};
 use matriarch_core::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
+use matriarch_core::decide::sync;
 use matriarch_postgres::{DataDir, Postgres};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
@@ -216,12 +217,67 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     findings.warnings.extend(subscribers_ahead(settings, postgres));
     findings.warnings.extend(untuned(config, settings, postgres));
     overridden(findings, config, settings, postgres);
+    server_certificate(findings, config, settings, postgres);
     super::check_network::standbys(findings, config, settings, postgres);
+    let conflict = delay_conflict(config, settings, postgres);
+    findings
+        .errors
+        .extend(conflict.map(|why| format!("{}: {why}", config.path.display())));
     // An error, so that a rolling update ends before this member stops following.
     let unlisted = config.unlisted_upstream(settings);
     findings
         .errors
         .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
+}
+
+/// Checks the certificate and the key that the server has, or will be configured with.
+fn server_certificate(
+    findings: &mut Findings,
+    config: &Config,
+    settings: &Settings,
+    postgres: &Postgres,
+) -> Option<()> {
+    let section = config.postgresql.as_ref()?;
+    let mut known = Certificates::read(config, postgres.conf().certificates().unwrap_or_default());
+    known.has_server = postgres.data().has_control_file();
+    let (certificate, key) = known.shown_or_configured(config, settings)?;
+    // A file in the data directory arrives with the clone.
+    (known.has_server || !key.starts_with(&section.data_dir) && !certificate.starts_with(&section.data_dir))
+        .then_some(())?;
+    let files = vec![("ssl_cert_file", certificate.clone()), ("ssl_key_file", key)];
+    let mut unusable = Certificates::read(config, files).unusable;
+    unusable
+        .retain(|why| why.starts_with("postgresql.parameters.") || why.contains("PostgreSQL's certificate"));
+    findings.errors.extend(unusable);
+    // The other nodes are assumed to have the same sslmode. The update of a running node must not be blocked.
+    let verifies = section.auth.replication.sslmode.as_deref() == Some("verify-full");
+    let host = &section.connect.host;
+    let list = if known.has_server {
+        &mut findings.warnings
+    } else {
+        &mut findings.errors
+    };
+    list.extend((verifies && lacks_name(&certificate, host)).then(|| {
+        format!(
+            "postgresql.connect_address: {} is not issued to {host}, so standbys with sslmode verify-full cannot connect to this node. \
+             Hint: use a name that the certificate has, or issue one for this name",
+            certificate.display()
+        )
+    }));
+    Some(())
+}
+
+fn delay_conflict(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<String> {
+    let why = sync::delay_conflict(&config.name, &config.tags, settings)?;
+    let effective = config::effective(
+        config.postgresql.as_ref()?,
+        &config.scope,
+        settings,
+        postgres.version().major,
+    );
+    let is_delayed =
+        super::recover::is_delayed(postgres, &effective).unwrap_or_else(|_| effective.delays_replay());
+    is_delayed.then_some(why)
 }
 
 /// Warns of what the first start would replace in the configuration of an existing server.
@@ -376,6 +432,19 @@ fn tls_files(findings: &mut Findings, config: &Config, postgres: Option<&Postgre
         findings.errors.extend(why.into_iter().flatten());
     }
     findings.warnings.extend(known.warnings);
+    let host = matriarch_resolver::host_of(&config.restapi.connect_address);
+    let rest = config
+        .restapi
+        .tls
+        .as_ref()
+        .filter(|tls| lacks_name(&tls.certfile, host));
+    findings.warnings.extend(rest.map(|tls| {
+        format!(
+            "restapi.connect_address: {} is not issued to {host}, so commands on other nodes cannot verify this one. Hint: use a name \
+             that the certificate has, or issue one for this name",
+            tls.certfile.display()
+        )
+    }));
 }
 
 #[cfg(test)]

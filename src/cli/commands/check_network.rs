@@ -196,7 +196,6 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
     // The fault of a single partner must not block the update of a running node.
     let is_own_fault = !is_running || outcomes.len() > 1 && outcomes.iter().all(is_rejected);
     if has_remote_partner {
-        findings.warnings.extend(needs_dns(config));
         findings.warnings.extend(other_port(config));
     }
     for (partner, outcome) in outcomes {
@@ -215,32 +214,6 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
             }
         }
     }
-}
-
-/// Warns of partners whose names only a name server knows: standbys and proxies look up the new primary in a failover.
-fn needs_dns(config: &Config) -> Option<String> {
-    let file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let listed = file
-        .lines()
-        .filter_map(|line| line.split('#').next())
-        .flat_map(str::split_whitespace);
-    let listed: Vec<&str> = listed.collect();
-    let hosts = config
-        .raft
-        .partner_addrs
-        .iter()
-        .filter_map(|partner| host_of(partner));
-    let names: Vec<String> = hosts
-        .filter(|host| {
-            host.parse::<IpAddr>().is_err() && !listed.iter().any(|name| name.eq_ignore_ascii_case(host))
-        })
-        .collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "raft.partner_addrs: /etc/hosts does not list {}, so a failover depends on the name server. Hint: add the nodes to that file",
-            names.join(", ")
-        )
-    })
 }
 
 fn other_port(config: &Config) -> Option<String> {

@@ -114,6 +114,8 @@ pub struct MemberHosts {
     pub name: MemberName,
     /// The hosts of its PostgreSQL and its peer port.
     pub hosts: Vec<String>,
+    /// The last known addresses of those that are names.
+    pub addresses: Vec<std::net::IpAddr>,
     /// Whether it runs PostgreSQL.
     pub has_data: bool,
 }
@@ -132,6 +134,7 @@ impl From<&MemberInfo> for MemberHosts {
                 .chain(peer.filter(|peer| Some(*peer) != server))
                 .map(str::to_owned)
                 .collect(),
+            addresses: Vec::new(),
             has_data: server.is_some(),
         }
     }

@@ -11,6 +11,8 @@ use crate::decide::remote::RemoteServer;
 use crate::decide::view;
 use crate::guard::GuardState;
 use crate::postgres::{Probe, ServerStatus, Tablespace};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Age after which a report about a primary is stale, ms.
@@ -109,6 +111,8 @@ pub struct ServerObservation {
     pub archive: Option<crate::cluster::ArchiveReport>,
     /// `primary_conninfo` as this node wrote it last.
     pub conninfo: String,
+    /// The last known addresses of the members' host names.
+    pub addresses: Arc<BTreeMap<String, Vec<IpAddr>>>,
     /// Why this node may not become primary where a watchdog is required.
     pub barred: Option<String>,
     /// Why a running primary must step down where a watchdog is required.

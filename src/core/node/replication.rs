@@ -2,7 +2,9 @@
 
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
-use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
+use crate::cluster::{
+    Endpoint, Epoch, Incarnation, MemberHosts, MemberName, Promise, Quorum, State, SyncMode, SyncProof,
+};
 use crate::decide::sync;
 use crate::node::ledger::LedgerRecord;
 use crate::postgres::{Proof, Upstream, slot_name};
@@ -137,8 +139,10 @@ pub(super) fn wanted(
         Some(followed) => followed.slot.clone(),
         None => Some(slot_name(me.as_str())),
     };
+    let addresses = |host: &String| observed.server.addresses.get(host).cloned().unwrap_or_default();
     let upstream = endpoint.map(|endpoint| Upstream {
         host: endpoint.host.clone(),
+        addresses: addresses(&endpoint.host),
         port: endpoint.port,
         slot: observed.settings.postgresql.use_slots.then(slot).flatten(),
         alias: alias(observed, ledger.incarnation),
@@ -149,7 +153,11 @@ pub(super) fn wanted(
             .state
             .members
             .values()
-            .map(|member| (&member.info).into())
+            .map(|member| MemberHosts::from(&member.info))
+            .map(|member| MemberHosts {
+                addresses: member.hosts.iter().flat_map(addresses).collect(),
+                ..member
+            })
             .collect(),
         upstream,
         names: names(observed),

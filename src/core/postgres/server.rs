@@ -158,6 +158,8 @@ pub struct Proof {
 pub struct Upstream {
     /// Its host.
     pub host: String,
+    /// The addresses of that host; without any, PostgreSQL looks the name up.
+    pub addresses: Vec<std::net::IpAddr>,
     /// Its port.
     pub port: u16,
     /// The replication slot for this node on that server.

@@ -18,7 +18,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// The file in the Raft directory that lists the addresses and ports that have responded.
 const FILE: &str = "vip-reached";
@@ -196,7 +195,7 @@ async fn connect(host: &str, port: u16, may_refuse: bool) -> Option<u16> {
     let attempts = REPEATS_MS.map(|delay_ms| {
         Box::pin(async move {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-            match TcpStream::connect((host, port)).await {
+            match matriarch_resolver::connect(host, port).await {
                 Err(why) if !may_refuse || why.kind() != ErrorKind::ConnectionRefused => Err(why),
                 _ => Ok(()),
             }

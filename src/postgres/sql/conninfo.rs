@@ -4,6 +4,8 @@ use crate::files::Owner;
 use crate::run::Program;
 use crate::{Login, PostgresError, Setup, Upstream, files};
 use matriarch_core::cluster::Endpoint;
+use matriarch_resolver::known;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// Timeouts with which libpq gives up an unresponsive server after about two seconds.
@@ -53,7 +55,12 @@ impl Setup {
     pub fn standby_conninfo(&self, upstream: &Upstream) -> String {
         let login = &self.replication;
         let name = upstream.alias.as_ref().unwrap_or(&self.name);
-        let mut text = self.conninfo(login, &upstream.host, upstream.port, Some(name));
+        let mut text = self.conninfo(
+            login,
+            (&upstream.host, &upstream.addresses),
+            upstream.port,
+            Some(name),
+        );
         text.set("options", SENDER_TIMEOUTS);
         if let Some(password) = &login.key_password {
             // libpq reads `sslpassword` from no file other than a service file; only the server's user can read its
@@ -72,13 +79,18 @@ impl Setup {
         role: Remote,
         from: &Endpoint,
     ) -> Program {
-        let text = self.conninfo(self.remote(role), &from.host, from.port, None);
+        let text = self.conninfo(
+            self.remote(role),
+            (&from.host, &known(&from.host)),
+            from.port,
+            None,
+        );
         self.with_conninfo(program, option, role, text)
     }
 
     /// Adds the arguments with which psql opens a physical replication connection to `to`.
     pub(super) fn with_replication_connection(&self, psql: Program, to: &Endpoint) -> Program {
-        let mut text = self.conninfo(&self.replication, &to.host, to.port, None);
+        let mut text = self.conninfo(&self.replication, (&to.host, &known(&to.host)), to.port, None);
         text.set("replication", "true");
         self.with_conninfo(psql, "-d", Remote::Replication, text)
     }
@@ -107,21 +119,34 @@ impl Setup {
 
     /// The connection string of a command that copies the data of another server.
     pub(crate) fn copy_conninfo(&self, from: &Endpoint) -> String {
-        self.conninfo(&self.replication, &from.host, from.port, None).0
+        self.conninfo(&self.replication, (&from.host, &[]), from.port, None)
+            .0
     }
 
     /// The connection string of a script that administers the local server.
     pub(crate) fn script_conninfo(&self, host: &str) -> String {
-        self.conninfo(&self.superuser, host, self.port, None).0
+        self.conninfo(&self.superuser, (host, &[]), self.port, None).0
     }
 
-    /// Builds a connection string that refers to the password file.
-    fn conninfo(&self, login: &Login, host: &str, port: u16, name: Option<&str>) -> Conninfo {
+    /// Builds a connection string that refers to the password file. With `addresses`, libpq uses the host's name only to verify its certificate.
+    fn conninfo(
+        &self,
+        login: &Login,
+        (host, addresses): (&str, &[IpAddr]),
+        port: u16,
+        name: Option<&str>,
+    ) -> Conninfo {
         let mut text = Conninfo::default();
         text.set("dbname", &self.database);
         text.set("user", &login.username);
         text.set("passfile", &self.pgpass.to_string_lossy());
-        text.set("host", host);
+        text.set("host", &vec![host; addresses.len().max(1)].join(","));
+        if !addresses.is_empty() {
+            text.set(
+                "hostaddr",
+                &Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(","),
+            );
+        }
         text.set("port", &port.to_string());
         if let Some(name) = name {
             text.set("application_name", name);

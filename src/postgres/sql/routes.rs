@@ -142,6 +142,13 @@ pub(super) async fn connect_to(
 ) -> Result<Connection, PostgresError> {
     let mut config = config(setup, login);
     config.host(&at.host).port(at.port);
+    // Each address needs its own host entry.
+    for (index, address) in matriarch_resolver::known(&at.host).into_iter().enumerate() {
+        if index > 0 {
+            config.host(&at.host);
+        }
+        config.hostaddr(address);
+    }
     let mut last = String::new();
     for mode in modes(login) {
         config.ssl_mode(mode);

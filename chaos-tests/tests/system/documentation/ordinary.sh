@@ -47,8 +47,27 @@ on "$primary" 'matriarch drill --crash --force'
 on "$primary" 'matriarch explain' | tee "$WORK/explained"
 grep -F 'PostgreSQL was killed by signal 9' "$WORK/explained"
 
+if [ "$3" = names ]; then
+  # The names move to a name server that never responds. Then the primary's machine fails, and returns.
+  for machine in $N1 $N2 $N3; do
+    on $machine 'cp /etc/hosts /run/hosts; sed -i /^10/d /etc/hosts; rm -f /etc/resolv.conf; echo nameserver 10.0.0.99 >/etc/resolv.conf
+      ip neighbor add 10.0.0.99 lladdr 02:00:00:00:00:99 dev eth0'
+  done
+  await "a healthy cluster" on $N1 'matriarch status'
+  primary=10.0.0.1$(on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" { print substr($2, 5) }')
+  survivor=$([ "$primary" = $N1 ] && echo $N2 || echo $N1)
+  crash "$primary" || true
+  await "the failover" on $survivor "matriarch list -f tsv | grep -P '\tstreaming\t' && matriarch list -f tsv | grep -v db${primary: -1} | grep -P '\tLeader\t'"
+  await "the proxy" on $survivor "pg_isready -h $survivor -p 5000"
+  on "$primary" 'systemctl start matriarch'
+  await "a healthy cluster" on $survivor 'matriarch status'
+  for machine in $N1 $N2 $N3; do on $machine 'cp /run/hosts /etc/hosts'; done
+fi
+
 on $N1 'systemctl stop matriarch'
 expect "s/^  password: .*/  password: another-long-secret/" 'is running, but the handshake failed'
+expect "s/connect_address: .*:5432.*/connect_address: other.example.com:5432/" 'is not issued to other.example.com, so standbys'
+expect "s|data_dir: '/var/lib/postgresql/|&absent-|; s|(ssl_key_file: ).*|\1/etc/absent.key|" 'ssl_key_file: /etc/absent.key cannot be read'
 expect "/hostssl replication/d" 'does not admit replication from'
 expect "s|data_dir: '/var/lib/postgresql|data_dir: '/srv/absent|" 'error: postgresql.data_dir: cannot write to /srv'
 if [ "$3" = names ]; then

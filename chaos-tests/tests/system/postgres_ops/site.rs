@@ -174,6 +174,7 @@ impl Server {
             hba: Some(hba.map(str::to_owned).into()),
             upstream: primary.map(|primary| Upstream {
                 host: primary.setup.listen_addresses.clone(),
+                addresses: Vec::new(),
                 port: primary.setup.port,
                 slot: None,
                 alias: None,

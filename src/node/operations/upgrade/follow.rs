@@ -18,6 +18,7 @@ impl Target {
         let version = self.upgrade.target;
         let session = &instance.ops.session;
         let upstream = Upstream {
+            addresses: matriarch_resolver::known(&at.host),
             host: at.host,
             port: at.port,
             slot: None,
