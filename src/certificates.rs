@@ -14,11 +14,9 @@ use matriarch_core::cluster::CertificateStatus;
 use matriarch_core::config::{Config, PemContent};
 use matriarch_postgres::{self as postgres, Postgres};
 use matriarch_watch::Awaited;
-use rustls::client::verify_server_name;
-use rustls::server::ParsedCertificate;
 use rustls::{InconsistentKeys, sign::CertifiedKey};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -186,28 +184,6 @@ fn are_mismatched(certificate: &Path, key: &Path) -> bool {
         ))
     };
     pair().is_some_and(|pair| pair.keys_match() == Err(InconsistentKeys::KeyMismatch.into()))
-}
-
-/// Whether a certificate is known not to be issued to this host. Like libpq, this also accepts the common name.
-pub fn lacks_name(file: &Path, host: &str) -> bool {
-    let lacks = || {
-        let der = CertificateDer::from_pem_file(file).ok()?;
-        let (_, parsed) = X509Certificate::from_der(&der).ok()?;
-        let mut common = parsed
-            .subject()
-            .iter_common_name()
-            .filter_map(|name| name.as_str().ok());
-        let domain = host.split_once('.').map(|(_, domain)| domain);
-        let matches = |name: &str| {
-            name.eq_ignore_ascii_case(host) || domain.is_some() && name.strip_prefix("*.") == domain
-        };
-        let name = ServerName::try_from(host).ok()?;
-        Some(
-            !common.any(matches)
-                && verify_server_name(&ParsedCertificate::try_from(&der).ok()?, &name).is_err(),
-        )
-    };
-    lacks().unwrap_or(false)
 }
 
 /// Every certificate file in the node file, with its configuration key.

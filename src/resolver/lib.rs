@@ -20,8 +20,10 @@ pub const FILE: &str = "addresses.json";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause between two lookups of a name.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay before the next address of a name is tried. The shortest deadline of a caller is 150 ms.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(20);
 
-/// The addresses of each name, in the order in which they should be tried.
+/// The addresses of each name in ascending order, so IPv4 comes first. PostgreSQL tries them one after another.
 pub type Addresses = BTreeMap<String, Vec<IpAddr>>;
 
 static KNOWN: LazyLock<watch::Sender<Arc<Addresses>>> = LazyLock::new(watch::Sender::default);
@@ -42,17 +44,35 @@ pub fn host_of(address: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
 
-/// Connects to the [`known`] addresses of a host, or else to those that a lookup returns. The caller sets the deadline.
+/// Connects to the [`known`] addresses of a host, or else to those that a lookup returns. The attempts overlap, as in RFC 8305, so that an
+/// address that does not respond delays the others only briefly. The caller sets the deadline.
 ///
 /// # Errors
-/// That of the lookup, or of the last address.
+/// That of the lookup, or of an address if all have failed; a refusal takes precedence.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let addresses = Vec::from_iter(known(host).into_iter().map(|ip| SocketAddr::new(ip, port)));
+    let mut addresses = Vec::from_iter(known(host).into_iter().map(|ip| SocketAddr::new(ip, port)));
     if addresses.is_empty() {
-        TcpStream::connect((host, port)).await
-    } else {
-        TcpStream::connect(addresses.as_slice()).await
+        addresses.extend(lookup_host((host, port)).await?);
     }
+    if let [only] = addresses[..] {
+        return TcpStream::connect(only).await;
+    }
+    let mut attempts = JoinSet::new();
+    for (index, address) in (0..).zip(addresses) {
+        attempts.spawn(async move {
+            tokio::time::sleep(index * ATTEMPT_DELAY).await;
+            TcpStream::connect(address).await
+        });
+    }
+    let mut error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    while let Some(outcome) = attempts.join_next().await {
+        match outcome? {
+            Ok(stream) => return Ok(stream),
+            Err(_) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+            Err(why) => error = why,
+        }
+    }
+    Err(error)
 }
 
 /// Like [`connect`], for `host:port` or `[host]:port`.
@@ -108,13 +128,11 @@ async fn follow(name: String) {
             // A link-local address is of no use without its interface.
             let is_scoped =
                 |address: &SocketAddr| matches!(address, SocketAddr::V6(it) if it.scope_id() != 0);
-            let found = Vec::from_iter(
-                found
-                    .filter(|address| !is_scoped(address))
-                    .map(|address| address.ip()),
-            );
-            // A name server may rotate the addresses.
-            if BTreeSet::from_iter(&found) != BTreeSet::from_iter(&known(&name)) {
+            let found = found
+                .filter(|address| !is_scoped(address))
+                .map(|address| address.ip());
+            let found = Vec::from_iter(BTreeSet::from_iter(found));
+            if found != known(&name) {
                 KNOWN.send_modify(|known| drop(Arc::make_mut(known).insert(name.clone(), found)));
             }
         }
@@ -140,8 +158,7 @@ mod tests {
         let file = dir.path().join(FILE);
         // The lookup of this name fails without a query.
         let name = "no\0name";
-        let saved =
-            r#"{"no\u0000name": ["127.0.0.1"], "localhost": ["192.0.2.1"], "removed": ["192.0.2.2"]}"#;
+        let saved = r#"{"no\u0000name": ["127.0.0.2", "127.0.0.1"], "localhost": ["192.0.2.1"], "removed": ["192.0.2.2"]}"#;
         std::fs::write(&file, saved).unwrap();
         load(&file);
         tokio::spawn(refresh(
@@ -156,7 +173,16 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(60), is_saved)
             .await
             .unwrap();
-        connect(name, port).await.unwrap();
+        // An address whose queue of connections is full does not respond.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 2], port).into()).unwrap();
+        let _silent = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(("127.0.0.2", port)).await.unwrap();
+        let connected = tokio::time::timeout(Duration::from_secs(60), connect(name, port)).await;
+        assert_eq!(
+            connected.unwrap().unwrap().peer_addr().unwrap(),
+            listener.local_addr().unwrap()
+        );
         connect_to(&format!("localhost:{port}")).await.unwrap();
     }
 }

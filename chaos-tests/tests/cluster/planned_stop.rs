@@ -245,23 +245,6 @@ async fn strict_mode_does_not_rely_on_a_delayed_standby() {
             .1
     };
     let strict = "edit-config --force -s synchronous_mode_strict=true";
-    let await_quorum = async |has_late: bool| {
-        let names = async || {
-            cluster
-                .sql("SHOW synchronous_standby_names")
-                .await
-                .contains(&node.name)
-                == has_late
-        };
-        cluster.until("the synchronous standbys", RETURN_S, names).await;
-    };
-    reload(&delayed).await;
-    await_quorum(false).await;
-    let (_, output) = primary.try_command(strict).await;
-    assert!(output.contains(CONFLICT), "{output}");
-
-    reload(&plain).await;
-    await_quorum(true).await;
     primary.command(strict).await;
     let (_, output) = primary
         .try_command("edit-config --force -s postgresql.recovery_conf.recovery_min_apply_delay=1h")
@@ -286,7 +269,7 @@ async fn strict_mode_does_not_rely_on_a_delayed_standby() {
     cluster.until("the error of check", RETURN_S, fails).await;
 
     // This cannot be refused.
-    std::fs::write(node.file(), plain).unwrap();
+    std::fs::write(node.file(), &plain).unwrap();
     for sql in [
         "ALTER SYSTEM SET recovery_min_apply_delay = '1h'",
         "SELECT pg_reload_conf()",
@@ -298,6 +281,17 @@ async fn strict_mode_does_not_rely_on_a_delayed_standby() {
         status.contains("cannot-serve") && status.contains("commits would wait for a standby")
     };
     cluster.until("the warnings", RETURN_S, is_reported).await;
+    primary.command(&strict.replace("true", "false")).await;
+    let (_, output) = primary.try_command(strict).await;
+    assert!(output.contains(CONFLICT), "{output}");
+
+    // With the tag, it is accepted. The standby does not stream after its restart.
+    reload(&format!("{plain}tags: {{nofailover: true}}\n")).await;
+    let is_accepted = async || primary.try_command(strict).await.0 == 0;
+    cluster.until("strict mode", RETURN_S, is_accepted).await;
+    cluster.sql("INSERT INTO held VALUES (2)").await;
+    primary.command("restart --rolling --force").await;
+    cluster.sql("INSERT INTO held VALUES (3)").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

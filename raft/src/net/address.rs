@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::auth::{self, Credentials};
@@ -70,7 +70,7 @@ pub enum PartnerError {
 /// # Errors
 /// See [`PartnerError`].
 pub async fn check_partner(settings: &Settings, addr: &str) -> Result<(), PartnerError> {
-    let connected = timeout(DEADLINE, TcpStream::connect(addr)).await;
+    let connected = timeout(DEADLINE, matriarch_resolver::connect_to(addr)).await;
     let tcp = connected
         .unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
         .map_err(|why| match why.kind() {

@@ -46,21 +46,7 @@ pub fn client_config(
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(Invalid::new)?;
-    let trusted = if verification == Verification::Anybody {
-        None
-    } else {
-        let pins = authorities.map(certificates).transpose()?.unwrap_or_default();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(pins.clone());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-        let verifier: Arc<dyn ServerCertVerifier> = verifier.build().map_err(Invalid::new)?;
-        Some(Pinned::new(pins, provider.clone(), verifier))
-    };
-    let verifier = Arc::new(Verifier {
-        trusted,
-        ignores_name: verification == Verification::Signed,
-        provider,
-    });
+    let verifier = Arc::new(Verifier::new(verification, authorities, provider)?);
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let Some(identity) = identity else {
         return Ok(builder.with_no_client_auth());
@@ -73,6 +59,27 @@ pub fn client_config(
         .map_or(Ok(()), check_version)
         .map_err(|why| Invalid(format!("{}: {why}", identity.certificate.display())))?;
     builder.with_client_auth_cert(chain, key).map_err(Invalid::new)
+}
+
+/// Verifies the certificate file of a server as a client that trusts `authorities` would, except for its names.
+///
+/// # Errors
+/// A file cannot be read, or that client would reject the certificate.
+pub fn verify_server_file(certificate: &Path, authorities: &Path) -> Result<(), Invalid> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = Verifier::new(Verification::Signed, Some(authorities), provider)?;
+    let chain = certificates(certificate)?;
+    let (own, intermediates) = chain
+        .split_first()
+        .ok_or_else(|| Invalid::new("the file has no certificate"))?;
+    let name = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
+    let verified = verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now());
+    verified.map(drop).map_err(|why| match why {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            Invalid(format!("no CA in {} has issued it", authorities.display()))
+        }
+        other => Invalid::new(other),
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Invalid> {
@@ -89,6 +96,30 @@ struct Verifier {
     /// Whether a certificate for another name is accepted.
     ignores_name: bool,
     provider: Arc<CryptoProvider>,
+}
+
+impl Verifier {
+    fn new(
+        verification: Verification,
+        authorities: Option<&Path>,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, Invalid> {
+        let trusted = if verification == Verification::Anybody {
+            None
+        } else {
+            let pins = authorities.map(certificates).transpose()?.unwrap_or_default();
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(pins.clone());
+            let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+            let verifier: Arc<dyn ServerCertVerifier> = verifier.build().map_err(Invalid::new)?;
+            Some(Pinned::new(pins, provider.clone(), verifier))
+        };
+        Ok(Self {
+            trusted,
+            ignores_name: verification == Verification::Signed,
+            provider,
+        })
+    }
 }
 
 impl ServerCertVerifier for Verifier {

@@ -3,7 +3,7 @@
 //! The check starts no daemon, writes no configuration, and binds ports and contacts the other nodes only to see whether it can.
 
 use crate::api;
-use crate::certificates::{Certificates, lacks_name};
+use crate::certificates::Certificates;
 use crate::cli::output::yaml;
 use crate::cli::{CliError, Console};
 use crate::daemon;
@@ -88,6 +88,8 @@ pub(super) struct Findings {
     pub(super) errors: Vec<String>,
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,
+    /// An error names a TLS file of the server, so a trial start would only repeat it less clearly.
+    pub(super) has_unusable_tls: bool,
     /// The merged configuration for `--print`, with secrets masked.
     shown: serde_json::Value,
 }
@@ -217,7 +219,7 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     findings.warnings.extend(subscribers_ahead(settings, postgres));
     findings.warnings.extend(untuned(config, settings, postgres));
     overridden(findings, config, settings, postgres);
-    server_certificate(findings, config, settings, postgres);
+    super::check_tls::server(findings, config, settings, postgres);
     super::check_network::standbys(findings, config, settings, postgres);
     let conflict = delay_conflict(config, settings, postgres);
     findings
@@ -228,43 +230,6 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     findings
         .errors
         .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
-}
-
-/// Checks the certificate and the key that the server has, or will be configured with.
-fn server_certificate(
-    findings: &mut Findings,
-    config: &Config,
-    settings: &Settings,
-    postgres: &Postgres,
-) -> Option<()> {
-    let section = config.postgresql.as_ref()?;
-    let mut known = Certificates::read(config, postgres.conf().certificates().unwrap_or_default());
-    known.has_server = postgres.data().has_control_file();
-    let (certificate, key) = known.shown_or_configured(config, settings)?;
-    // A file in the data directory arrives with the clone.
-    (known.has_server || !key.starts_with(&section.data_dir) && !certificate.starts_with(&section.data_dir))
-        .then_some(())?;
-    let files = vec![("ssl_cert_file", certificate.clone()), ("ssl_key_file", key)];
-    let mut unusable = Certificates::read(config, files).unusable;
-    unusable
-        .retain(|why| why.starts_with("postgresql.parameters.") || why.contains("PostgreSQL's certificate"));
-    findings.errors.extend(unusable);
-    // The other nodes are assumed to have the same sslmode. The update of a running node must not be blocked.
-    let verifies = section.auth.replication.sslmode.as_deref() == Some("verify-full");
-    let host = &section.connect.host;
-    let list = if known.has_server {
-        &mut findings.warnings
-    } else {
-        &mut findings.errors
-    };
-    list.extend((verifies && lacks_name(&certificate, host)).then(|| {
-        format!(
-            "postgresql.connect_address: {} is not issued to {host}, so standbys with sslmode verify-full cannot connect to this node. \
-             Hint: use a name that the certificate has, or issue one for this name",
-            certificate.display()
-        )
-    }));
-    Some(())
 }
 
 fn delay_conflict(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<String> {
@@ -432,19 +397,7 @@ fn tls_files(findings: &mut Findings, config: &Config, postgres: Option<&Postgre
         findings.errors.extend(why.into_iter().flatten());
     }
     findings.warnings.extend(known.warnings);
-    let host = matriarch_resolver::host_of(&config.restapi.connect_address);
-    let rest = config
-        .restapi
-        .tls
-        .as_ref()
-        .filter(|tls| lacks_name(&tls.certfile, host));
-    findings.warnings.extend(rest.map(|tls| {
-        format!(
-            "restapi.connect_address: {} is not issued to {host}, so commands on other nodes cannot verify this one. Hint: use a name \
-             that the certificate has, or issue one for this name",
-            tls.certfile.display()
-        )
-    }));
+    super::check_tls::listeners(findings, config);
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 /// After this time without a response, a port counts as filtered.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
@@ -256,7 +255,7 @@ async fn contact<'a>(config: &Config, partner: &'a str) -> (&'a str, Result<Vec<
     let host = host_of(partner).unwrap_or_default();
     let attempts = ports.map(async |(_, port)| {
         let connected =
-            tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect((host.as_str(), port))).await;
+            tokio::time::timeout(CONNECT_DEADLINE, matriarch_resolver::connect(&host, port)).await;
         let responds = connected.is_ok_and(|tcp| {
             tcp.err()
                 .is_none_or(|why| why.kind() == ErrorKind::ConnectionRefused)

@@ -7,6 +7,7 @@ mod check_network;
 mod check_pgbouncer;
 pub(super) mod check_proxy;
 pub(super) mod check_start;
+mod check_tls;
 pub(super) mod demo;
 pub(super) mod demote_cluster;
 pub(super) mod drill;

@@ -410,7 +410,6 @@ fn choose_quorum(
 pub fn is_avoided(state: &State, standby: &Report, primary: Option<&Report>) -> bool {
     state.collation_mismatches.contains_key(standby.member())
         || standby.unpromotable.is_some()
-        || standby.monitoring.delays_replay()
         || defects(standby, primary)
             .iter()
             .any(|(defect, _)| *defect >= Defect::MissingLibrary)

@@ -84,10 +84,8 @@ impl ConfFiles {
             return Ok(());
         };
         let entry = |path: &PathBuf| {
-            let inner = path
-                .strip_prefix(&setup.config_dir)
-                .ok()
-                .filter(|it| stays_inside(it))?;
+            let inner = normalized(path);
+            let inner = inner.strip_prefix(&setup.config_dir).ok()?;
             let text = if path.is_dir() {
                 None
             } else {
@@ -137,4 +135,16 @@ impl ConfFiles {
 /// Whether a relative path cannot lead out of its directory, except through a symbolic link.
 fn stays_inside(path: &Path) -> bool {
     path.components().all(|part| matches!(part, Component::Normal(_)))
+}
+
+/// Resolves `..` without regard to symbolic links.
+fn normalized(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => _ = plain.pop(),
+            other => plain.push(other),
+        }
+    }
+    plain
 }

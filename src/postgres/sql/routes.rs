@@ -142,12 +142,16 @@ pub(super) async fn connect_to(
 ) -> Result<Connection, PostgresError> {
     let mut config = config(setup, login);
     config.host(&at.host).port(at.port);
-    // Each address needs its own host entry.
-    for (index, address) in matriarch_resolver::known(&at.host).into_iter().enumerate() {
-        if index > 0 {
-            config.host(&at.host);
-        }
-        config.hostaddr(address);
+    // The driver would try several addresses one after another.
+    let mut addresses = matriarch_resolver::known(&at.host);
+    if addresses.len() > 1
+        && let Ok(Ok(stream)) =
+            tokio::time::timeout(PROBE_TIMEOUT, matriarch_resolver::connect(&at.host, at.port)).await
+    {
+        addresses = Vec::from_iter(stream.peer_addr().map(|peer| peer.ip()));
+    }
+    if let Some(address) = addresses.first() {
+        config.hostaddr(*address);
     }
     let mut last = String::new();
     for mode in modes(login) {

@@ -42,7 +42,7 @@ max_prepared_transactions = 5
 wal_level = logical
 shared_preload_libraries = 'pg_stat_statements'
 pg_stat_statements.max = 1234
-random_page_cost = 1.3
+include '../costs.conf'
 synchronous_commit = remote_apply
 password_encryption = md5
 archive_mode = on
@@ -50,6 +50,7 @@ archive_command = 'cp %p $WORK/archive/%f'
 EOF
 on $N1 "echo 'host all app 10.0.0.1/32 reject' >>$CONF/pg_hba.conf
   sed -i '1i hostssl shop app 10.0.0.0/24 md5' $CONF/pg_hba.conf
+  echo 'random_page_cost = 1.3' >$CONF/costs.conf
   echo 'staff root app' >>$CONF/pg_ident.conf
   pg_ctlcluster $VERSION main start"
 admin $N1 "ALTER SYSTEM SET work_mem = '13MB'; ALTER SYSTEM SET max_locks_per_transaction = 99; ALTER SYSTEM SET wal_keep_size = '300MB';

@@ -68,6 +68,10 @@ on $N1 'systemctl stop matriarch'
 expect "s/^  password: .*/  password: another-long-secret/" 'is running, but the handshake failed'
 expect "s/connect_address: .*:5432.*/connect_address: other.example.com:5432/" 'is not issued to other.example.com, so standbys'
 expect "s|data_dir: '/var/lib/postgresql/|&absent-|; s|(ssl_key_file: ).*|\1/etc/absent.key|" 'ssl_key_file: /etc/absent.key cannot be read'
+expect "s|(ssl_cert_file: ).*|\1/etc/matriarch/ca.crt|" "does not belong to PostgreSQL's certificate"
+expect "s|(sslrootcert: ).*|\1/etc/absent.crt|" 'sslrootcert: could not read /etc/absent.crt'
+on $N1 'matriarch init -o /run/foreign 10.0.0.1 >/dev/null; install -m 644 /run/foreign/node1/ca.crt /run/foreign.crt'
+expect "s|(sslrootcert: ).*|\1/run/foreign.crt|" 'standbys would reject'
 expect "/hostssl replication/d" 'does not admit replication from'
 expect "s|data_dir: '/var/lib/postgresql|data_dir: '/srv/absent|" 'error: postgresql.data_dir: cannot write to /srv'
 if [ "$3" = names ]; then

@@ -16,8 +16,8 @@ use super::overlap::{Activity, admit};
 use super::restart_request::Request;
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, list, refuse_in_pause, standbys};
 use crate::cluster::{
-    Act, Code, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
-    Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
+    Act, Code, MemberName, PostgresReport, PostgresState, ProcedureOutcome, Refusal, Report, RestartPhase,
+    Revision, Role, RollingRestart, State, Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
 };
 use crate::decide::sites::is_local_standby;
 use crate::decide::slots::is_promotable;
@@ -486,6 +486,7 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
             && Some(name) != state.primacy.holder()
             && state.member(name).is_some_and(may_acknowledge)
             && !is_avoided(state, report, evidence.view.holding().map(|it| &it.report))
+            && !is_delayed(report)
             && !is_local_standby(state, evidence.view.settings, name);
         if should_count && !state.sync.acknowledges(name, report.info.incarnation) {
             return Err(Waiting(format!("{name} is not a synchronous standby yet")));
@@ -509,9 +510,15 @@ fn is_healthy(view: &View<'_>, report: &Report) -> bool {
         Some((holder, epoch)) if holder == report.member() => {
             view.leads(report, epoch) && (report.serves || view.state.primacy.is_standby())
         }
-        Some((_, epoch)) => streams(report, epoch) || restores(report),
+        Some((_, epoch)) => streams(report, epoch) || restores(report) || is_delayed(report),
         None => false,
     }
+}
+
+/// Whether this is a running standby with `recovery_min_apply_delay`. After a restart or a switchover, it streams again only after that delay.
+fn is_delayed(report: &Report) -> bool {
+    let runs = |it: &PostgresReport| it.role == Role::Replica && it.state == PostgresState::Running;
+    report.monitoring.delays_replay() && report.postgres.as_ref().is_some_and(runs)
 }
 
 fn start_time(report: &Report) -> Option<&String> {
