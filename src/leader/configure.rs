@@ -65,7 +65,7 @@ pub(super) fn configure(
         ));
     }
     matriarch_core::decide::sites::check_settings(state, &old, &settings)?;
-    matriarch_core::decide::sync::check_delays(state, delayed, &old, &settings)?;
+    config::check_delays(state, delayed, &old, &settings)?;
     upgrade::check_settings(state, &old, &settings)?;
     let was_standby = old.standby_cluster.is_some();
     match (was_standby, settings.standby_cluster.is_some()) {

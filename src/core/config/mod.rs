@@ -102,7 +102,7 @@ pub use problem::{Invalid, Problem};
 pub use proxy::{MoveSessions, Proxy};
 pub use raft::RaftConfig;
 pub use redaction::{STARS, difference, private_part, shown_config, shown_parameter, without_words_of};
-pub use relations::{check_ttl, notes, risks, ttl_floor_ms};
+pub use relations::{check_delays, check_ttl, notes, risks, ttl_floor_ms};
 pub use releases::{untested_version, version_warning};
 pub use reread::{ReloadedConfig, reread};
 pub use restapi::{Ctl, RestApi, TlsOptions, VerifyClient};

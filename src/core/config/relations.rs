@@ -1,13 +1,15 @@
 //! Checks between keys: timings, directories, addresses, the number of voters.
 
 use super::commands::changed_commands;
+use super::effective::delays_replay;
 use super::model::{Config, VipRole};
 use super::problem::Invalid;
 use super::raft::RaftConfig;
 use super::reader::Reader;
 use super::units;
-use crate::cluster::{Settings, SyncMode};
+use crate::cluster::{Member, MemberName, Refusal, Settings, State, SyncMode, refusal};
 use crate::decide::lease;
+use crate::decide::sync::delay_conflict;
 
 /// Time from the end of a lost primary's lease until its successor accepts writes, as shown to operators.
 const PROMOTION_MS: u64 = 300;
@@ -30,6 +32,31 @@ pub fn check_ttl(raft: &RaftConfig, settings: &Settings) -> Result<(), Invalid> 
         units::show_ms(settings.report_interval_ms),
         units::show_ms(floor)
     )))
+}
+
+/// Checks a change of the dynamic configuration against the members that are known to delay their replay.
+///
+/// # Errors
+/// It introduces a [`delay_conflict`].
+pub fn check_delays(
+    state: &State,
+    delayed: &[MemberName],
+    old: &Settings,
+    new: &Settings,
+) -> Result<(), Refusal> {
+    let conflict = |member: &Member, settings: &Settings| {
+        let info = &member.info;
+        let shared = &settings.postgresql;
+        let is_delayed = delayed.contains(&info.name)
+            || delays_replay([&shared.recovery_conf, &shared.parameters]) == Some(true);
+        delay_conflict(&info.name, &info.tags, settings).filter(|_| is_delayed)
+    };
+    let members = state.members.values();
+    let mut fresh = members
+        .filter(|it| !it.is_witness() && !state.is_removed(&it.info.name) && conflict(it, old).is_none());
+    fresh
+        .find_map(|member| conflict(member, new))
+        .map_or(Ok(()), |why| Err(refusal!(Unsuitable, "{why}")))
 }
 
 /// Information for the operator about a valid configuration: what it guarantees, and its [`risks`].

@@ -31,10 +31,9 @@ use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{
-    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Refusal, Report, Settings,
-    State, Sync, SyncMode, Tags, Test, refusal,
+    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Report, Settings, State,
+    Sync, SyncMode, Tags, Test,
 };
-use crate::config;
 use std::cmp::Reverse;
 
 /// A value of `synchronous_standby_names` that blocks all commits, because no member can have this name.
@@ -434,31 +433,6 @@ pub fn delay_conflict(name: &MemberName, tags: &Tags, settings: &Settings) -> Op
              for that delay. Hint: set tags.nofailover in the node file of {name}, or remove one of the two settings"
         )
     })
-}
-
-/// Checks a change of the dynamic configuration against the members that are known to delay their replay.
-///
-/// # Errors
-/// It introduces a [`delay_conflict`].
-pub fn check_delays(
-    state: &State,
-    delayed: &[MemberName],
-    old: &Settings,
-    new: &Settings,
-) -> Result<(), Refusal> {
-    let conflict = |member: &Member, settings: &Settings| {
-        let info = &member.info;
-        let shared = &settings.postgresql;
-        let is_delayed = delayed.contains(&info.name)
-            || config::delays_replay([&shared.recovery_conf, &shared.parameters]) == Some(true);
-        delay_conflict(&info.name, &info.tags, settings).filter(|_| is_delayed)
-    };
-    let members = state.members.values();
-    let mut fresh = members
-        .filter(|it| !it.is_witness() && !state.is_removed(&it.info.name) && conflict(it, old).is_none());
-    fresh
-        .find_map(|member| conflict(member, new))
-        .map_or(Ok(()), |why| Err(refusal!(Unsuitable, "{why}")))
 }
 
 #[cfg(test)]
