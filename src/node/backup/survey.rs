@@ -5,12 +5,11 @@ use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
 use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{
-    ClusterRequest, Failure, Lsn, Moment, Repo, RepositorySpace, RepositoryStatus, ResultCode, Timeline,
-    WalFile, transient,
+    ClusterRequest, Failure, Lsn, Repo, RepositorySpace, RepositoryStatus, ResultCode, WalFile, transient,
 };
 use matriarch_core::config::{BackupConfig, FormerParameters};
 use matriarch_core::procedure::backup::catalog::Catalog;
-use matriarch_core::procedure::backup::schedule::{Situation, TEST_REASON, due, space_needed};
+use matriarch_core::procedure::backup::schedule::{Attempts, Situation, due, space_needed};
 use matriarch_postgres::Repository;
 use matriarch_watch::Latest;
 use std::sync::Arc;
@@ -19,8 +18,6 @@ use std::sync::Arc;
 const PAUSE_MS: u64 = 60_000;
 /// The pause while something is wrong or undecided.
 const RETRY: Backoff = Backoff::new(2_000, PAUSE_MS);
-/// The first and the longest wait before a backup or a test that has failed is repeated, ms.
-const REPEAT: Backoff = Backoff::new(60_000, 6 * 3_600_000);
 
 /// What is kept between two readings.
 #[derive(Default)]
@@ -33,14 +30,9 @@ pub(super) struct Survey {
     /// The missing segments of the last reading, after and before the newest backup. WAL is archived out of order after a failover, and
     /// can expire during a reading, so a gap counts when it is seen twice.
     gaps: [Option<String>; 2],
-    /// The reason of the last request, how often it was repeated, and when it may be repeated again.
-    requested: Option<(&'static str, u32, Moment)>,
-    /// Whether the last restore test had failed.
-    has_failed: bool,
-    /// The label of the newest backup. A new one is tested without waiting.
-    newest: Option<String>,
-    /// The timeline of the last reading. On a new one, nothing waits because it was requested before.
-    timeline: Timeline,
+    attempts: Attempts,
+    /// How long the request that is due had to wait at the last reading, ms.
+    wait_ms: u64,
     /// Whether the next reading is needed soon.
     is_pending: bool,
 }
@@ -79,6 +71,7 @@ impl Check for Survey {
     fn pause_ms(&self) -> u64 {
         match self.retries.checked_sub(1) {
             Some(earlier) => RETRY.pause_ms(earlier),
+            None if self.wait_ms > 0 => self.wait_ms.min(PAUSE_MS),
             None if self.input.as_ref().is_some_and(|input| input.report.serves) => PAUSE_MS,
             None => 5 * PAUSE_MS,
         }
@@ -92,6 +85,7 @@ impl Check for Survey {
         {
             self.retries = 0;
         }
+        self.wait_ms = 0;
         let result = self.read(input, &input.repository()?).await;
         if let Err(why) = &result
             && self.error.as_ref() != Some(why)
@@ -243,34 +237,18 @@ impl Survey {
             self.is_pending = true;
             return Ok(());
         }
-        if std::mem::replace(&mut self.timeline, catalog.timeline) != catalog.timeline {
-            self.requested = None;
-        }
-        // A test that an operator has started is not repeated at once either.
-        let has_failed = input.state.backups_in(input.repo).test_failure.is_some();
-        if !std::mem::replace(&mut self.has_failed, has_failed) && has_failed {
-            self.requested
-                .get_or_insert((TEST_REASON, 0, clock::now().plus(REPEAT.first_ms)));
-        }
-        let newest = catalog.backups.last().map(|backup| backup.label.clone());
-        if std::mem::replace(&mut self.newest, newest.clone()) != newest
-            && matches!(self.requested, Some((TEST_REASON, ..)))
-        {
-            self.requested = None;
-        }
-        let Some((request, reason)) = due(catalog, repository.config(), &input.state, &situation) else {
-            self.requested = self.requested.filter(|_| input.state.running().next().is_some());
+        let due = due(catalog, repository.config(), &input.state, &situation);
+        let reason = due.as_ref().map(|(_, reason)| *reason);
+        self.wait_ms = self
+            .attempts
+            .wait_ms(reason, catalog, &input.state, input.repo, clock::now());
+        let Some((request, reason)) = due.filter(|_| self.wait_ms == 0) else {
             return Ok(());
-        };
-        let repeats = match self.requested.filter(|(last, ..)| *last == reason) {
-            Some((_, _, at)) if clock::now() < at => return Ok(()),
-            Some((_, repeats, _)) => repeats + 1,
-            None => 0,
         };
         let result = requests.ask(ClusterRequest::Backup(request)).await;
         if result.procedure.is_some() || result.status == ResultCode::Done {
             tracing::info!("started a procedure because {reason}");
-            self.requested = Some((reason, repeats, clock::now().plus(REPEAT.pause_ms(repeats))));
+            self.attempts.add(reason, clock::now());
         } else {
             self.is_pending = true;
         }

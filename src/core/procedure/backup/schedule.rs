@@ -2,12 +2,19 @@
 //! transferred state.
 
 use super::catalog::{BackupInfo, Catalog};
-use crate::cluster::{BackupRequest, Failure, Repo, RestoreMode, State, Work, is_in_future, transient};
+use crate::backoff::Backoff;
+use crate::cluster::{
+    BackupRequest, Failure, Moment, Repo, RestoreMode, State, Timeline, Work, is_in_future, transient,
+};
 use crate::config::{BackupConfig, Retention};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The reason of a scheduled restore test.
 pub const TEST_REASON: &str = "a restore test is scheduled";
+/// The reason of a backup that replaces a damaged one.
+pub const DAMAGE_REASON: &str = "the last backup is damaged";
+/// The first and the longest wait before a request that has not had its effect is repeated, ms.
+const REPEAT: Backoff = Backoff::new(60_000, 6 * 3_600_000);
 /// Full backups that are kept by default.
 const RETENTION_FULL: usize = 2;
 /// From the Thursday on which 1970 began to a Sunday, on which weekly intervals begin, ms.
@@ -41,10 +48,7 @@ pub fn due(
         let period = |ms: u64| (ms.cast_signed() - anchor).checked_div_euclid(interval_ms.cast_signed());
         period(at_ms) < period(now.wall_ms) || is_in_future(at_ms, now.wall_ms, interval_ms)
     };
-    if state
-        .running()
-        .any(|procedure| matches!(procedure.work, Work::Backup(_)))
-    {
+    if is_backing_up(state) {
         return None;
     }
     let backup = |is_full, reason| Some((BackupRequest::backup(is_full, Some(now.repo)), reason));
@@ -54,7 +58,7 @@ pub fn due(
     if config.interval_ms > 0 {
         let full = catalog.backups.iter().rfind(|backup| backup.is_full());
         if catalog.backups.last().is_some_and(|last| last.is_damaged) {
-            return backup(true, "the last backup is damaged");
+            return backup(true, DAMAGE_REASON);
         }
         if now.has_gap {
             return backup(false, "the WAL archive has a gap");
@@ -97,11 +101,78 @@ pub fn due(
         .as_ref()
         .filter(|_| record.test_failure.is_none())
         .map_or(0, |tested| tested.at_ms);
-    let is_due = is_old(tested_ms, config.test_interval_ms)
-        && state
-            .restores()
-            .all(|(_, other)| other.plan.mode != RestoreMode::Test);
+    let is_due = is_old(tested_ms, config.test_interval_ms) && !is_testing(state);
     is_due.then(|| (BackupRequest::test(None, Some(now.repo)), TEST_REASON))
+}
+
+fn is_backing_up(state: &State) -> bool {
+    state
+        .running()
+        .any(|procedure| matches!(procedure.work, Work::Backup(_)))
+}
+
+fn is_testing(state: &State) -> bool {
+    state
+        .restores()
+        .any(|(_, restore)| restore.plan.mode == RestoreMode::Test)
+}
+
+/// The requests for one repository that have not had their effect yet. Each is repeated after a pause that doubles.
+#[derive(Debug, Default)]
+pub struct Attempts {
+    /// By reason: how often it was requested, and when it may be requested again.
+    pending: BTreeMap<&'static str, (u32, Moment)>,
+    /// Whether the last restore test had failed.
+    has_failed: bool,
+    /// The label of the newest backup. A new one is tested without waiting.
+    newest: Option<String>,
+    /// On a new timeline, nothing waits because it was requested before.
+    timeline: Timeline,
+}
+
+impl Attempts {
+    /// Takes note of a reading of the repository, after which this reason is [`due`]. Returns how long its request must wait, ms.
+    pub fn wait_ms(
+        &mut self,
+        due: Option<&str>,
+        catalog: &Catalog,
+        state: &State,
+        repo: Repo,
+        now: Moment,
+    ) -> u64 {
+        if std::mem::replace(&mut self.timeline, catalog.timeline) != catalog.timeline {
+            self.pending.clear();
+        }
+        // A test that an operator has started is not repeated at once either.
+        let has_failed = state.backups_in(repo).test_failure.is_some();
+        if !std::mem::replace(&mut self.has_failed, has_failed) && has_failed {
+            self.pending
+                .entry(TEST_REASON)
+                .or_insert((1, now.plus(REPEAT.first_ms)));
+        }
+        let newest = catalog.backups.last().map(|backup| backup.label.clone());
+        if std::mem::replace(&mut self.newest, newest.clone()) != newest {
+            self.pending.remove(TEST_REASON);
+        }
+        self.pending.retain(|reason, _| {
+            let is_undecided = match *reason {
+                TEST_REASON => has_failed || is_testing(state),
+                // Storage that damages every backup must not be filled with their replacements.
+                DAMAGE_REASON => has_failed,
+                _ => false,
+            };
+            is_undecided || is_backing_up(state) || due == Some(*reason)
+        });
+        due.and_then(|reason| self.pending.get(reason))
+            .map_or(0, |(_, at)| at.since(now))
+    }
+
+    /// Records a request.
+    pub fn add(&mut self, reason: &'static str, now: Moment) {
+        let (count, at) = self.pending.entry(reason).or_default();
+        *at = now.plus(REPEAT.pause_ms(*count));
+        *count = count.saturating_add(1);
+    }
 }
 
 /// How many full backups to keep, with what depends on them. `backups` is the whole stanza, oldest first.

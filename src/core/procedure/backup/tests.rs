@@ -1,10 +1,11 @@
 //! What can be recovered from a catalog, and what may expire.
 
 use super::catalog::{BackupInfo, Catalog};
-use super::schedule::{Situation, due, retention};
+use super::schedule::{Attempts, DAMAGE_REASON, Situation, TEST_REASON, due, retention};
 use super::stanza::evaluate;
 use crate::cluster::{
-    BackupRequest, Lsn, RecoveryTarget, Repo, RepositoryStatus, State, TestedBackup, Timeline, WalFile,
+    Backup, BackupRequest, Failure, Lsn, Moment, Procedure, RecoveryTarget, Repo, RepositoryStatus, Revision,
+    State, TestedBackup, Timeline, WalFile, Work,
 };
 use crate::config::{BackupConfig, Retention};
 
@@ -226,6 +227,77 @@ fn a_date_in_the_future_does_not_suspend_the_schedule() {
         request(&[0, 0], 365),
         Some(BackupRequest::test(None, Some(Repo::First)))
     );
+}
+
+/// Readings of a repository, between which no time passes but the waits.
+#[derive(Default)]
+struct Readings {
+    attempts: Attempts,
+    catalog: Catalog,
+    state: State,
+    now: Moment,
+}
+
+impl Readings {
+    /// Returns how many minutes the request that is due has waited.
+    fn read(&mut self, due: Option<&'static str>) -> u64 {
+        let wait_ms = self
+            .attempts
+            .wait_ms(due, &self.catalog, &self.state, Repo::First, self.now);
+        self.now = self.now.plus(wait_ms);
+        due.into_iter()
+            .for_each(|reason| self.attempts.add(reason, self.now));
+        wait_ms / 60_000
+    }
+
+    fn add_backup(&mut self) {
+        let label = format!("{}F", self.catalog.backups.len());
+        self.catalog.backups.push(backup(&label, 1, 1));
+    }
+}
+
+#[test]
+fn only_a_request_that_has_had_no_effect_delays_the_next_one() {
+    let due = Some("a backup is scheduled");
+    let mut readings = Readings::default();
+    let running = Procedure {
+        id: Revision(1),
+        since: Revision(1),
+        started_ms: 0,
+        work: Work::Backup(Backup {
+            is_full: false,
+            label: None,
+            repo: Repo::First,
+        }),
+        outcome: None,
+    };
+    for minutes in [0, 1, 2, 4] {
+        assert_eq!(readings.read(due), minutes);
+        readings.state.procedures.push(running.clone());
+        readings.read(None);
+        readings.state.procedures.clear();
+    }
+    // Restore tests that fail delay only each other.
+    readings.state.backups.test_failure = Some(Failure::permanent("no space"));
+    for _ in 0..3 {
+        readings.add_backup();
+        assert_eq!([(); 3].map(|()| readings.read(Some(TEST_REASON))), [0, 1, 2]);
+        assert_eq!(readings.read(due), 0);
+    }
+}
+
+#[test]
+fn replacements_that_are_damaged_too_become_rarer_until_a_test_passes() {
+    let mut readings = Readings::default();
+    readings.state.backups.test_failure = Some(Failure::permanent("damaged"));
+    for minutes in [0, 1, 2, 4] {
+        assert_eq!(readings.read(Some(DAMAGE_REASON)), minutes);
+        readings.add_backup();
+        assert_eq!(readings.read(Some(TEST_REASON)), 0);
+    }
+    readings.state.backups.test_failure = None;
+    readings.read(None);
+    assert_eq!(readings.read(Some(DAMAGE_REASON)), 0);
 }
 
 #[test]
