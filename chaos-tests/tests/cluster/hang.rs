@@ -2,7 +2,7 @@
 
 use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, RETURN_S};
-use matriarch_chaos::{Options, TestCluster, Verdict, processes};
+use matriarch_chaos::{Options, TestCluster, processes};
 use std::time::Duration;
 
 const HANG_S: u64 = 2;
@@ -20,54 +20,68 @@ async fn cluster(mode: Option<&'static str>, hang_s: u64) -> TestCluster {
     TestCluster::start(3, options).await
 }
 
+/// Nothing is being written, so the standbys have all WAL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_does_not_answer_is_replaced_and_returns_as_a_standby() {
-    let verdict = a_hang(None).await;
-    // Asynchronous mode may lose the acknowledged WAL that the walsenders had not sent when they were frozen.
-    verdict.assert_consistent();
-    eprintln!(
-        "{} of {} acknowledged rows lost",
-        verdict.lost.len(),
-        verdict.acked
-    );
+    let cluster = cluster(None, HANG_S).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    assert_ne!(hang(&cluster, old).await, old);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_does_not_answer_and_has_unsent_commits_is_restarted_and_nothing_is_lost() {
+    let cluster = cluster(None, HANG_S).await;
+    let (old, _) = cluster.await_separate_raft_leader(20).await;
+    let clients = Clients::start(&cluster).await;
+    let all = cluster.nodes[old].postgres.processes();
+    let senders = all.iter().filter(|process| process.title().contains("walsender"));
+    senders.for_each(|sender| processes::freeze(sender.pid));
+    clients.await_writes(&cluster).await;
+    assert_eq!(hang_under_load(&cluster, old, clients).await, old);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_quorum_mode_a_primary_that_does_not_answer_is_replaced_and_nothing_is_lost() {
-    a_hang(Some("quorum")).await.assert_nothing_lost();
-}
-
-async fn a_hang(mode: Option<&'static str>) -> Verdict {
-    let cluster = cluster(mode, HANG_S).await;
+    let cluster = cluster(Some("quorum"), HANG_S).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
-    let since = matriarch_base::clock::boot_ns();
+    assert_ne!(hang_under_load(&cluster, old, clients).await, old);
+}
+
+/// Freezes the primary's PostgreSQL, and waits until the cluster is complete again. Returns its primary.
+async fn hang(cluster: &TestCluster, old: usize) -> usize {
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} were frozen");
-    let new = cluster.await_primary(10 * HANG_S + 20, |i| i != old).await;
-    clients.await_writes(&cluster).await;
-    let left: Vec<i32> = frozen
-        .into_iter()
-        .filter(|pid| processes::is_alive(*pid))
-        .collect();
-    assert!(left.is_empty(), "{left:?} of the hung PostgreSQL live");
-    cluster.await_streaming(old, RETURN_S).await;
+    let has_ended = async || !frozen.iter().any(|pid| processes::is_alive(*pid));
+    cluster
+        .until("the hung processes end", 10 * HANG_S + 20, has_ended)
+        .await;
+    let primary = cluster.await_primary(RETURN_S, |_| true).await;
     assert_eq!(
         cluster.await_converged(RETURN_S).await,
-        new,
+        primary,
         "the primary moved again"
     );
-    let (verdict, writes) = clients.verify(&cluster).await;
-    let gap = matriarch_chaos::oracle::gap_s(&writes, since);
-    eprintln!("writes stalled for {gap:.2} s");
-    assert!(gap < (10 * HANG_S) as f64, "writes stalled for {gap:.2} s");
     assert!(
         cluster.nodes[old]
             .log()
             .contains("PostgreSQL does not respond to queries"),
-        "it was replaced for another reason"
+        "it was stopped for another reason"
     );
-    verdict
+    primary
+}
+
+/// The same while clients write, which must resume and lose nothing.
+async fn hang_under_load(cluster: &TestCluster, old: usize, clients: Clients) -> usize {
+    let since = matriarch_base::clock::boot_ns();
+    let primary = hang(cluster, old).await;
+    clients.await_writes(cluster).await;
+    let (verdict, writes) = clients.verify(cluster).await;
+    verdict.assert_nothing_lost();
+    let gap = matriarch_chaos::oracle::gap_s(&writes, since);
+    eprintln!("writes stalled for {gap:.2} s");
+    assert!(gap < (10 * HANG_S) as f64, "writes stalled for {gap:.2} s");
+    primary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
