@@ -264,6 +264,8 @@ async fn a_full_repository_is_reported_early_and_expiry_frees_it() {
     assert!(status.contains("backup expire"), "{status}");
 
     disk.fill();
+    // The restore test has just switched, and an empty segment is not archived.
+    cluster.sql("CREATE TABLE u ()").await;
     cluster.sql(SWITCH_SEGMENT).await;
     assert!(
         cluster.nodes[0]

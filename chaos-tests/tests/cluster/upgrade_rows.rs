@@ -41,7 +41,13 @@ async fn rows_are_compared_and_no_loss_goes_without_consent() {
             .until("the target is ready but for its rows", RETURN_S, is_blocked)
             .await;
     };
-    server.sql(SCHEMA);
+    let old_icu = icu(matriarch_chaos::plain::major());
+    if old_icu.is_some() {
+        server.sql(SCHEMA);
+    } else {
+        matriarch_chaos::skipped!("the collations of ICU: this PostgreSQL was built without it");
+        server.sql(&SCHEMA.replace("und-x-icu", "C"));
+    }
     let (code, output) = operator.try_run(&format!("check --to {new}")).await;
     for line in [
         "constraint late on table public.orders",
@@ -54,7 +60,7 @@ async fn rows_are_compared_and_no_loss_goes_without_consent() {
     server
         .sql("ALTER TABLE orders VALIDATE CONSTRAINT late; ALTER TABLE cache DROP CONSTRAINT cache_id_fkey");
     // No index can repair a row that is in the wrong partition.
-    if icu(new) != icu(matriarch_chaos::plain::major()) {
+    if old_icu.is_some() && icu(new) != old_icu {
         for objects in [
             "CREATE COLLATION s.caseless (provider = icu, locale = 'und-u-ks-level2', deterministic = false); \
              CREATE TABLE s.hashed (word text COLLATE s.caseless) PARTITION BY HASH (word)",
