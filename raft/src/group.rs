@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use openraft::raft::TransferLeaderRequest;
 use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -18,7 +17,7 @@ use crate::settings::Settings;
 use crate::status::Status;
 use crate::types::{Raft, metrics};
 use crate::wire::message::{Lane, Request, Response};
-use crate::{form, join, observe, propose, rebootstrap, start};
+use crate::{form, join, observe, propose, rebootstrap, start, takeover};
 use matriarch_watch::Latest;
 
 /// Time limit for a leadership transfer. A caught-up voter needs two round trips and one sync.
@@ -197,18 +196,14 @@ impl Group {
     }
 
     /// Begins an election as if `leader` had transferred the leadership to this voter, so the others vote at once. Nothing is needed from
-    /// `leader`, and nothing happens if it no longer leads. Returns whether this node has become the leader.
-    pub async fn take_over(&self, leader: u64) -> bool {
+    /// `leader`. Returns whether this node has become the leader.
+    ///
+    /// Nothing happens if `leader` no longer leads, or if a majority of the other voters would not vote for this one. If `preferred` is
+    /// another voter, this one acts only if that one's log is behind its own.
+    pub async fn take_over(&self, leader: u64, preferred: u64) -> bool {
         let Ok(raft) = self.leading() else { return false };
-        let known = metrics(raft);
-        if known.current_leader != Some(leader) {
-            return false;
-        }
-        let request = TransferLeaderRequest::new(known.vote, known.id, None);
-        matches!(
-            timeout(HAND_OVER, raft.handle_transfer_leader(request)).await,
-            Ok(Ok(Ok(())))
-        ) && observe::wait(&self.node, HAND_OVER, |status| status.lead.is_some()).await
+        timeout(HAND_OVER, takeover::begin(&self.node, raft, leader, preferred)).await == Ok(true)
+            && observe::wait(&self.node, HAND_OVER, |status| status.lead.is_some()).await
     }
 
     /// Reloads the certificates and sets the passwords for new connections. Open connections stay, unless a password

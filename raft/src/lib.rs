@@ -61,6 +61,7 @@ mod settings;
 mod start;
 mod status;
 mod store;
+mod takeover;
 mod timers;
 mod types;
 mod wire;

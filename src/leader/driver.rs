@@ -56,9 +56,11 @@ pub async fn run(
         let now = state.latest();
         let rules = settings.latest();
         let voters: Vec<u64> = raft.voters.iter().map(|voter| voter.id).collect();
+        // The successor cannot be elected while it lacks an entry. The primary's node then takes its place, and hands over to it later.
         if let Some(leader) = &raft.leader
-            && reports.leader_successor(&now, leader.id, &voters, clock::now()) == Some(raft.id)
-            && group.take_over(leader.id).await
+            && let Some(successor) = reports.leader_successor(&now, leader.id, &voters, clock::now())
+            && (successor == raft.id || now.primacy.holder() == Some(&me))
+            && group.take_over(leader.id, successor).await
         {
             tracing::warn!(
                 "took over the Raft leadership from {}, which responds to the primary late or cannot write to its Raft directory",

@@ -61,8 +61,34 @@ fn a_restarted_follower_does_not_disturb_the_leader() {
 fn a_takeover_does_not_wait_for_the_lease_of_the_leader() {
     with_group(async |world, leader, follower| {
         let node = world.living(follower).unwrap();
-        let elected = timeout(LEASE / 4, Group { node }.take_over(world.id_of(leader))).await;
+        let elected = timeout(
+            LEASE / 4,
+            Group { node }.take_over(world.id_of(leader), world.id_of(follower)),
+        )
+        .await;
         assert_eq!(elected, Ok(true));
+    });
+}
+
+#[test]
+fn a_voter_that_is_behind_leaves_the_takeover_to_another() {
+    with_group(async |world, leader, behind| {
+        let other = (behind + 1) % world.count();
+        let take_over = async |site| {
+            let node = world.living(site).unwrap();
+            Group { node }
+                .take_over(world.id_of(leader), world.id_of(behind))
+                .await
+        };
+        let vote = |site| metrics(world.living(site).unwrap().raft.get().unwrap()).vote;
+        let before = vote(leader);
+        assert!(!take_over(other).await, "the preferred voter could win");
+        world.conditions().cut[leader][behind] = true;
+        assert!(world.propose(leader).await);
+        sleep(LEASE / 10).await;
+        assert!(!take_over(behind).await);
+        assert_eq!([vote(leader), vote(behind)], [before; 2]);
+        assert!(take_over(other).await);
     });
 }
 

@@ -274,8 +274,8 @@ async fn a_voter_takes_over_only_from_the_leader_that_it_names() {
     cluster
         .wait(leader, "a level voter", |s| s.peers_level.contains(&(id, true)))
         .await;
-    assert!(!cluster.group(to).take_over(cluster.id(third).await).await);
-    assert!(cluster.group(to).take_over(old).await);
+    assert!(!cluster.group(to).take_over(cluster.id(third).await, id).await);
+    assert!(cluster.group(to).take_over(old, id).await);
     cluster
         .wait(leader, "the new leader", |s| {
             s.leader.as_ref().is_some_and(|l| l.id == id)
