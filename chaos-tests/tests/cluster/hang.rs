@@ -38,6 +38,8 @@ async fn a_primary_that_does_not_answer_and_has_unsent_commits_is_restarted_and_
     senders.for_each(|sender| processes::freeze(sender.pid));
     clients.await_writes(&cluster).await;
     assert_eq!(hang_under_load(&cluster, old, clients).await, old);
+    let cause = cluster.nodes[old].rest.explain("/changes/0/cause").await.unwrap();
+    assert!(cause.contains("no standby has received all WAL"), "{cause}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -200,15 +200,15 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
         .into_iter()
         .flatten()
         .filter_map(|reason| reason.split("; disconnecting").next());
-    let causes: Vec<&str> = causes.collect();
+    let mut causes: Vec<&str> = causes.collect();
+    // An attempt to replace the primary does not explain why it has remained.
+    if causes.is_empty() || origin == Origin::Restart {
+        causes.push(&command.reason);
+    }
     Some(PrimaryChange {
         from: from.clone(),
         is_planned,
-        cause: if causes.is_empty() {
-            command.reason.clone()
-        } else {
-            causes.join("; ")
-        },
+        cause: causes.join("; "),
         may_lose_commits,
         pause_ms: None,
     })
