@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-const NAME_HINT: &str = "Hint: use a name that the certificate has, or issue one for this name";
+const NAME_HINT: &str = "Hint: use a name that the certificate has, or issue one for this name (`matriarch init --renew --cert-name NAME`)";
 
 /// The server's TLS files after its next start or reload, by parameter; `None` without TLS.
 fn server_files(
@@ -66,7 +66,7 @@ pub(super) fn server(
         let key = "postgresql.authentication.replication.sslrootcert";
         findings
             .errors
-            .push(format!("{key}: could not read {root}: {why}"));
+            .push(format!("{key}: could not read {root}: {why}. Hint: correct the path, or let the daemon's user read the file"));
         return None;
     }
     let files = server_files(config, settings, postgres)?;
@@ -88,7 +88,7 @@ pub(super) fn server(
     };
     if let Some(Err(why)) = root.map(|root| verify_server_file(file, Path::new(root))) {
         list.push(format!(
-            "postgresql.parameters.ssl_cert_file: standbys would reject {shown}: {why}. Hint: issue it again, or correct sslrootcert"
+            "postgresql.parameters.ssl_cert_file: standbys would reject {shown}: {why}. Hint: correct sslrootcert, or issue the certificate again from that CA"
         ));
     }
     if mode == Some("verify-full") && lacks_name(file, host) {
@@ -110,7 +110,7 @@ pub(super) fn listeners(findings: &mut Findings, config: &Config) {
         };
         findings.warnings.extend(why.map(|why| {
             format!(
-                "raft.certfile: the other nodes would reject {}: {why}. Hint: issue it again",
+                "raft.certfile: the other nodes would reject {}: {why}. Hint: correct raft.cafile, or issue the certificate again from that CA",
                 file.display()
             )
         }));
