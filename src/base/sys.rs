@@ -344,6 +344,16 @@ pub fn as_file_user<T>(uid: u32, gid: u32, act: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Gives every large allocation its own mapping. glibc would otherwise raise that threshold after the first `free`, and the large blocks,
+/// such as sled's buffers, would then leave gaps in each of its arenas.
+pub fn map_large_allocations() {
+    // SAFETY: takes numbers only. The value is glibc's initial one; setting it disables the adjustment.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+    }
+}
+
 /// Keeps what is mapped now in memory from its first use on.
 pub fn lock_memory() -> io::Result<()> {
     // SAFETY: takes flags only.
