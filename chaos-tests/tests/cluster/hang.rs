@@ -25,7 +25,8 @@ async fn cluster(mode: Option<&'static str>, hang_s: u64) -> TestCluster {
 async fn a_primary_that_does_not_answer_is_replaced_and_returns_as_a_standby() {
     let cluster = cluster(None, HANG_S).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
-    assert_ne!(hang(&cluster, old).await, old);
+    let replaced = cluster.await_primary(10 * HANG_S + 20, |i| i != old);
+    assert_ne!(hang(&cluster, old, replaced).await, old);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,14 +51,13 @@ async fn in_quorum_mode_a_primary_that_does_not_answer_is_replaced_and_nothing_i
     assert_ne!(hang_under_load(&cluster, old, clients).await, old);
 }
 
-/// Freezes the primary's PostgreSQL, and waits until the cluster is complete again. Returns its primary.
-async fn hang(cluster: &TestCluster, old: usize) -> usize {
+/// Freezes the primary's PostgreSQL, which must have ended when `resumed` completes. Returns the primary once the cluster is complete again.
+async fn hang(cluster: &TestCluster, old: usize, resumed: impl Future) -> usize {
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} were frozen");
-    let has_ended = async || !frozen.iter().any(|pid| processes::is_alive(*pid));
-    cluster
-        .until("the hung processes end", 10 * HANG_S + 20, has_ended)
-        .await;
+    resumed.await;
+    let left = Vec::from_iter(frozen.into_iter().filter(|pid| processes::is_alive(*pid)));
+    assert!(left.is_empty(), "{left:?} of the hung PostgreSQL live");
     let primary = cluster.await_primary(RETURN_S, |_| true).await;
     assert_eq!(
         cluster.await_converged(RETURN_S).await,
@@ -76,8 +76,7 @@ async fn hang(cluster: &TestCluster, old: usize) -> usize {
 /// The same while clients write, which must resume and lose nothing.
 async fn hang_under_load(cluster: &TestCluster, old: usize, clients: Clients) -> usize {
     let since = matriarch_base::clock::boot_ns();
-    let primary = hang(cluster, old).await;
-    clients.await_writes(cluster).await;
+    let primary = hang(cluster, old, clients.await_writes(cluster)).await;
     let (verdict, writes) = clients.verify(cluster).await;
     verdict.assert_nothing_lost();
     let gap = matriarch_chaos::oracle::gap_s(&writes, since);
