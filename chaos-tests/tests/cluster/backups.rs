@@ -124,7 +124,8 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
             .contains("replica creation method broken failed")
     );
 
-    // The mistake, and the moment before it.
+    // The mistake, and the moment before it. pgBackRest uses only a backup that has ended in an earlier second than the target.
+    sql(primary, "SELECT pg_sleep(1)").await;
     let before = sql(primary, "SELECT clock_timestamp()").await;
     sql(primary, "DROP TABLE kept").await;
     let segment = sql(primary, crate::SWITCH_SEGMENT).await;
