@@ -165,7 +165,7 @@ fn millis(duration: Duration) -> u64 {
 /// The result of a program that has exited.
 pub(super) struct Outcome {
     pub(super) success: bool,
-    /// The last lines of its standard error, or its exit status.
+    /// The last lines of its standard error, or its exit status; both if a signal ended it.
     pub(super) last_lines: String,
     /// Whether a signal ended it.
     killed: bool,
@@ -327,11 +327,16 @@ impl Binaries {
         };
         match status {
             Some(Ok(status)) => {
-                let last_lines = reason(last.into()).unwrap_or_else(|| status.to_string());
+                let killed = status.code().is_none();
+                let last_lines = match reason(last.into()) {
+                    Some(reason) if killed => format!("{status}, after this output: {reason}"),
+                    Some(reason) => reason,
+                    None => status.to_string(),
+                };
                 Ok(Outcome {
                     success: status.success(),
                     last_lines,
-                    killed: status.code().is_none(),
+                    killed,
                 })
             }
             Some(Err(why)) => Err(PostgresError::file("wait for the program", &path)(why)),
@@ -428,6 +433,17 @@ mod tests {
         };
         let waiting = program.idle_while(Arc::new(AtomicBool::new(true)));
         script(dir.path(), "sleep 1").run(waiting).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_error_of_a_killed_program_names_the_signal() {
+        let dir = tempfile::tempdir().unwrap();
+        let binaries = script(dir.path(), "echo a warning >&2; kill -9 $$");
+        let why = binaries.run(Program::long("postgres")).await.unwrap_err();
+        assert_eq!(
+            why.to_string(),
+            "postgres failed: signal: 9 (SIGKILL), after this output: a warning"
+        );
     }
 
     #[test]
