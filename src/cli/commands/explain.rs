@@ -232,7 +232,7 @@ impl Explanation<'_> {
         if configured > 0 && ttl > configured {
             let _ = write!(
                 line,
-                "; longer than the configured {} because the members are overloaded",
+                "; longer than the configured {} because members were overloaded or responded slowly",
                 seconds(configured)
             );
         } else if ttl > SHORT_TTL_MS {

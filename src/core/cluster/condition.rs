@@ -118,7 +118,7 @@ codes! {
     ReplicationLoginFailed "replication-login-failed" Failover Critical "if the login is rejected, correct postgresql.authentication.replication or pg_hba.conf and run `matriarch reload`; otherwise check the network and postgresql.connect_address";
     GuardDown "guard-down" Failover Critical "check the member's log, and restart its daemon";
     WatchdogFailed "watchdog-failed" Failover Warning "check watchdog.device and its permissions";
-    LeaseExtended "lease-extended" Failover Warning "reduce the CPU load, or give the daemon CAP_SYS_NICE";
+    LeaseExtended "lease-extended" Failover Warning "check the CPU load and the network, and give the daemon CAP_SYS_NICE";
     VoterTooDistant "voter-too-distant" Failover Warning "raise ttl, and then raft.election_max on all nodes; see docs/reference/sites.md";
     RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
     CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";

@@ -76,8 +76,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     }
     if state.ttl_ms > usual_ms {
         let text = format!(
-            "the members are overloaded, so the lease was extended to {} s, and a failover may take \
-             that long",
+            "members were overloaded or responded slowly, so the lease was extended to {} s, and a failover \
+             may take that long",
             std::time::Duration::from_millis(state.ttl_ms).as_secs_f32()
         );
         found.push(Condition::new(Code::LeaseExtended, text));
