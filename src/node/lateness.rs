@@ -19,8 +19,15 @@ const USUAL_MS: u64 = 60;
 pub struct Lateness {
     min_ms: u64,
     samples: Mutex<VecDeque<(Moment, u64)>>,
-    /// By voter, a bit for each of the last 32 reports whose response was late.
-    responses: Mutex<BTreeMap<u64, u32>>,
+    /// By voter.
+    responses: Mutex<BTreeMap<u64, Responses>>,
+}
+
+#[derive(Default)]
+struct Responses {
+    /// A bit for each of the last 32 reports whose response was late.
+    late: u32,
+    has_been_timely: bool,
 }
 
 impl Lateness {
@@ -44,21 +51,22 @@ impl Lateness {
         }
     }
 
-    /// Records whether a voter has responded to a report in time.
+    /// Records whether a voter has responded to a report in time. The first timely response erases the earlier ones: when daemons start
+    /// together, these only show which was ready first.
     pub fn note_response(&self, voter: u64, is_late: bool) {
         let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
-        match responses.get(&voter).map_or(0, |bits| bits << 1) | u32::from(is_late) {
-            0 => responses.remove(&voter),
-            bits => responses.insert(voter, bits),
-        };
+        let of_voter = responses.entry(voter).or_default();
+        of_voter.late = of_voter.late << 1 | u32::from(is_late);
+        if !is_late && !std::mem::replace(&mut of_voter.has_been_timely, true) {
+            of_voter.late = 0;
+        }
     }
 
     /// See [`Report::late_responses`](matriarch_core::cluster::Report::late_responses).
     pub fn late_responses(&self) -> BTreeMap<u64, u32> {
-        self.responses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        let responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        let late = responses.iter().map(|(voter, of_voter)| (*voter, of_voter.late));
+        late.filter(|(_, bits)| *bits != 0).collect()
     }
 
     /// The delay to expect, ms: one that was reached three times within ten seconds.
@@ -74,6 +82,20 @@ impl Lateness {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_voter_is_not_blamed_for_the_time_before_it_was_ready() {
+        let lateness = Lateness::new(true);
+        let note = |responses: &[bool]| {
+            for is_late in responses {
+                lateness.note_response(7, *is_late);
+            }
+            lateness.late_responses().get(&7).copied()
+        };
+        assert_eq!(note(&[true, true, true]), Some(0b111));
+        assert_eq!(note(&[false]), None);
+        assert_eq!(note(&[true, true, false]), Some(0b110));
+    }
 
     #[test]
     fn a_delay_counts_after_three_recent_occurrences() {

@@ -145,12 +145,16 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
         .filter(|id| *id != leader && of(*id).is_some_and(can_vote));
     // No lease is renewed during an election that cannot end.
     (2 * others.clone().count() > voters.len()).then_some(())?;
+    let has_lost_disk = of(leader).is_some_and(has_failed_disk);
+    // Only a failed disk needs a proven replacement. A daemon that has just started has proven nothing, and the lease would not wait.
+    let is_fit =
+        |report: &Report| report.passes(Test::RaftDisk) || !has_lost_disk && report.self_tests.is_some();
     // It skips the pre-vote, so a voter that can only receive would depose one leader after the other.
     let can_win = |report: &Report| {
         let reached = others
             .clone()
             .filter(|id| !report.is_unanswered_by(*id, RECENT.count_ones()));
-        report.passes(Test::RaftDisk) && 2 * reached.count() > voters.len()
+        is_fit(report) && 2 * reached.count() > voters.len()
     };
     let able = others.clone().filter(|id| of(*id).is_some_and(can_win));
     // The primary's own node is never late, even if its link is the bad one.
@@ -158,7 +162,7 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
     let is_urgent = late_bits(primary, leader) & RECENT == RECENT && late_bits(primary, best) & RECENT == 0;
     let is_late =
         best != holder && (is_urgent || late(primary, leader) >= LATE_RESPONSES + 3 * late(primary, best));
-    (is_late || of(leader).is_some_and(has_failed_disk)).then_some(best)
+    (is_late || has_lost_disk).then_some(best)
 }
 
 /// Checks that these members, apart from `without`, can meet `synchronous_cross_site`.
