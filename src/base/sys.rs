@@ -344,13 +344,16 @@ pub fn as_file_user<T>(uid: u32, gid: u32, act: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Gives every large allocation its own mapping. glibc would otherwise raise that threshold after the first `free`, and the large blocks,
-/// such as sled's buffers, would then leave gaps in each of its arenas.
-pub fn map_large_allocations() {
-    // SAFETY: takes numbers only. The value is glibc's initial one; setting it disables the adjustment.
+/// Limits the freed memory that glibc keeps. Call it before threads are started.
+///
+/// By default there are up to eight arenas per core, and each keeps the gaps that its threads have left. Large blocks, such as sled's
+/// buffers, get their own mappings only until the first is freed.
+pub fn limit_fragmentation() {
+    // SAFETY: takes numbers only. The threshold is glibc's initial one; setting it disables the adjustment.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+        libc::mallopt(libc::M_ARENA_MAX, 4);
     }
 }
 

@@ -70,7 +70,7 @@ fn raise_priority() {
 fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
     raise_priority();
     drop(matriarch_base::sys::favour_session());
-    matriarch_base::sys::map_large_allocations();
+    matriarch_base::sys::limit_fragmentation();
     let workers = Builder::new_multi_thread()
         .on_thread_start(raise_priority)
         .worker_threads(WORKERS)
