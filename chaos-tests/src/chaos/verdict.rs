@@ -333,7 +333,7 @@ fn lists(
 ) {
     let firsts = first_of_each_timeline(acknowledged);
     // A deposed primary may answer reads until its lease is over.
-    let lease_ns = ttl_ms * 1_000_000 + SLACK_NS;
+    let lease_ns = ttl_ms.max(final_state.extended_ttl_ms) * 1_000_000 + SLACK_NS;
     let stale = |call: &Call| {
         let younger = firsts.range(call.timeline + 1..).map(|(_, end)| *end).min();
         call.timeline != 0 && younger.is_some_and(|end| call.end > end && call.begin < end + lease_ns)

@@ -220,7 +220,11 @@ fn a_stale_read_after_the_lease_is_a_violation() {
         call: call(0, 8_000, 8_001, OperationOutcome::Ok, 1, 100),
         steps: vec![Step::Read(1, vec![10])],
     });
-    assert!(!violations(&history, &final_state(&[10, 11]), &[], Mode::Quorum).is_empty());
+    let mut end = final_state(&[10, 11]);
+    assert!(!violations(&history, &end, &[], Mode::Quorum).is_empty());
+    let log = "INFO: increasing the ttl from 2000 ms to 5500 ms rule=lengthen-ttl\n";
+    end.extended_ttl_ms = crate::chaos::final_state::extended_ttl_ms(log);
+    assert!(violations(&history, &end, &[], Mode::Quorum).is_empty());
 }
 
 #[test]
