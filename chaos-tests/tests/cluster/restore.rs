@@ -262,6 +262,12 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     assert!(output.contains("the restore test failed"), "{output}");
     // The schedule repeats the test by itself. Then the damaged backups can expire.
     await_replacement(4).await;
+    // The schedule starts nothing while `backup expire` runs, so that is not repeated before the test has passed.
+    let has_passed = async || {
+        let conditions = cluster.nodes[primary].rest.conditions().await;
+        conditions.is_some_and(|all| all.iter().all(|it| it.code != Code::RestoreTestFailed))
+    };
+    cluster.until("a restore test passes", RETURN_S, has_passed).await;
     let has_expired =
         async || cluster.nodes[primary].try_command("backup expire").await.0 == 0 && fulls().len() == 1;
     cluster
