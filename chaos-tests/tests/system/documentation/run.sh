@@ -22,6 +22,8 @@ listed_primary() { on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" 
 # No leader is listed until a restarted daemon has probed its server.
 primary() { for _ in $(seq 100); do listed_primary && return; sleep 0.2; done; fail "no primary is listed"; }
 voters() { [ "$(on $N1 'matriarch member list -f tsv' | grep -cE $'\t(voter|leader)\t')" = "$1" ]; }
+epoch() { on $N1 'matriarch explain' | sed -nE '1s/.*, epoch ([0-9]+),.*/\1/p' | grep .; }
+epoch_exceeds() { [ "$(epoch)" -gt "$1" ]; }
 reports() { (on "$1" "matriarch $2" 2>&1 || true) | grep -F -- "$3"; }
 
 # Waits until the cluster is healthy, checks that it has every row, and adds one.
@@ -56,8 +58,10 @@ on $N2 "psql -c '' 'host=db.example.com hostaddr=10.0.0.100 user=app sslmode=ver
 on $N1 'grep -x "CapPrm:.0*" "/proc/$(pgrep -x matriarch-proxy)/status"' || fail "the proxy has capabilities"
 run "$(primary)" 'how-to/install.md|5. Test the installation|2'
 check
+before=$(epoch)
 run "$(primary)" 'tutorial.md|4. Cause a failover|1'
-await "the failover" reports $N1 explain 'epoch 2'
+# If the daemon has not been restarted yet, the fence and the election each take an epoch.
+await "the failover" epoch_exceeds "$before"
 check
 run $N1 'tutorial.md|4. Cause a failover|2'
 
