@@ -481,6 +481,18 @@ pub fn hand_down_capabilities(command: &mut std::process::Command) {
     unsafe { command.pre_exec(raise) };
 }
 
+/// Makes the kernel send `signal` to the child when the thread that spawned it ends.
+///
+/// Tokio's worker threads live as long as the runtime, so in effect the child dies with this process. Never spawn such a child
+/// from `spawn_blocking`, whose threads end when idle.
+pub fn die_with_parent(command: &mut std::process::Command, signal: Signal) {
+    use std::os::unix::process::CommandExt;
+    let die = move || nix::sys::prctl::set_pdeathsig(signal).map_err(io::Error::from);
+    // SAFETY: between fork and exec the closure makes exactly one system call (prctl), which is async-signal-safe; it
+    // allocates nothing, takes no lock and touches no memory of the parent. The conversion of its error wraps a number.
+    unsafe { command.pre_exec(die) };
+}
+
 /// Makes this process keep its capabilities when it executes a program; for a child between fork and exec.
 pub fn raise_ambient_capabilities() {
     /// More than there are; the kernel refuses what it does not know, and what this process has not got.

@@ -1,23 +1,10 @@
 //! The system calls of this module that have no safe form: those that prepare a child process, and end it.
 
+use matriarch_base::sys::die_with_parent;
+use nix::sys::signal::Signal;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use tokio::process::{Child, Command};
-
-/// Makes the kernel kill the child when the thread that spawned it ends.
-///
-/// Tokio's worker threads live as long as the runtime, so in effect the child dies with the daemon. Never spawn such a child
-/// from `spawn_blocking`, whose threads end when idle.
-#[allow(unsafe_code, reason = "Command::pre_exec")]
-fn die_with_parent(command: &mut Command) {
-    let die =
-        || nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL).map_err(std::io::Error::from);
-    // SAFETY: between fork and exec the closure makes exactly one system call (prctl), which is async-signal-safe; it
-    // allocates nothing, takes no lock and touches no memory of the parent. The conversion of its error wraps a number.
-    unsafe {
-        command.pre_exec(die);
-    }
-}
 
 /// Gives the child the lowest ordinary CPU and I/O priorities, and makes it the first victim when memory runs out. Errors are ignored.
 #[allow(unsafe_code, reason = "Command::pre_exec")]
@@ -54,7 +41,8 @@ impl ChildGroup {
         const F_SETSIG: libc::c_int = 10;
         let (reader, writer) = io::pipe()?;
         let group = Self([reader.into(), writer.into()]);
-        die_with_parent(command.kill_on_drop(true).process_group(0));
+        command.kill_on_drop(true).process_group(0);
+        die_with_parent(command.as_std_mut(), Signal::SIGKILL);
         let child = command.spawn()?;
         group.set(libc::F_SETOWN, -child.id().unwrap_or_default().cast_signed())?;
         group.set(F_SETSIG, libc::SIGKILL)?;

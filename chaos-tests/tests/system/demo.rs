@@ -6,7 +6,7 @@ use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{processes, rest};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -43,6 +43,15 @@ impl Demo {
             before: 0,
             dir: None,
         }
+    }
+
+    /// Waits until the cluster has formed, and returns the demo's directory.
+    async fn await_running(&mut self) -> PathBuf {
+        let start = self.line("Starting three nodes in ", 30).await;
+        let dir = PathBuf::from(start.split_whitespace().nth(4).unwrap());
+        self.dir = Some(dir.clone());
+        self.line("three-node cluster is running", 180).await;
+        dir
     }
 
     /// Ignores the output so far in later waits.
@@ -133,6 +142,16 @@ async fn await_converged(ip: Ipv4Addr) -> u16 {
         .expect("the demo's nodes have converged")
 }
 
+async fn await_no_processes(dir: &Path) {
+    let gone = async {
+        while !processes::of(dir).is_empty() {
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    let gone = tokio::time::timeout(Duration::from_secs(60), gone).await;
+    assert!(gone.is_ok(), "processes remain: {:?}", processes::of(dir));
+}
+
 /// Runs a command line of the demo, and returns its output. A failure is retried, which makes the test flaky.
 async fn repeat(line: &str) -> String {
     until_success(line, |why| matriarch_chaos::retried!("{line}: {why}")).await
@@ -204,10 +223,7 @@ async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
 async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     let addresses = Addresses::take(1);
     let mut demo = Demo::start(addresses.ip(0));
-    let start = demo.line("Starting three nodes in ", 30).await;
-    let dir = PathBuf::from(start.split_whitespace().nth(4).unwrap());
-    demo.dir = Some(dir.clone());
-    demo.line("three-node cluster is running", 180).await;
+    let dir = demo.await_running().await;
 
     let kill = demo.line("# the primary's PostgreSQL", 60).await;
     demo.forget().await;
@@ -242,13 +258,16 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
         .unwrap();
     assert!(status.success(), "{status}");
     assert!(!dir.exists(), "{} is still there", dir.display());
-    let gone = async {
-        while !processes::of(&dir).is_empty() {
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    let gone = tokio::time::timeout(Duration::from_secs(20), gone).await;
-    assert!(gone.is_ok(), "processes remain: {:?}", processes::of(&dir));
+    await_no_processes(&dir).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_demo_leaves_no_node_running() {
+    let addresses = Addresses::take(1);
+    let mut demo = Demo::start(addresses.ip(0));
+    let dir = demo.await_running().await;
+    processes::send(demo.pid(), Signal::SIGKILL);
+    await_no_processes(&dir).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

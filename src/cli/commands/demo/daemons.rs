@@ -3,7 +3,7 @@
 use super::screen::print_error;
 use super::setup::{DemoNode, Workspace};
 use crate::cli::{CliError, refused};
-use matriarch_base::clock;
+use matriarch_base::{clock, sys};
 use matriarch_core::cluster::Moment;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -156,7 +156,9 @@ impl DaemonProcess {
             .append(true)
             .open(self.node.log())
             .map_err(refused)?;
-        let child = Command::new(std::env::current_exe().map_err(refused)?)
+        let mut command = Command::new(std::env::current_exe().map_err(refused)?);
+        sys::die_with_parent(&mut command, Signal::SIGTERM);
+        let child = command
             .arg("run")
             .arg(self.node.node_file())
             .stdin(Stdio::null())

@@ -10,7 +10,7 @@
 //! Apart from that restart the demo makes no decision and repairs nothing. Ctrl-C (or SIGTERM, or a closed terminal)
 //! stops the daemons with their PostgreSQL, kills what is left, and removes the directory.
 //!
-//! Caveat: a demo that is killed with SIGKILL leaves its nodes running and its directory behind.
+//! If the demo is killed with SIGKILL, the kernel sends SIGTERM to the daemons, and only the directory remains.
 
 mod daemons;
 mod screen;
