@@ -213,7 +213,7 @@ ctl:
 postgresql:
   # Addresses and port on which PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
   listen: 0.0.0.0:5432
-  # Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url. Cannot be combined with the built-in proxy.
+  # Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url.
   #proxy_address: 10.0.0.11:6432
   # Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0.
   #connect_address: 10.0.0.11:5432

@@ -47,12 +47,7 @@ impl Renewal {
     /// All problems in the file.
     pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
         let path = self.publish.latest().path.clone();
-        let loaded = load(&path, &self.env)?;
-        // A reload must not stop a running proxy.
-        match self.publish.latest().proxy.is_some() && !loaded.config.proxy_errors.is_empty() {
-            true => Err(loaded.config.proxy_errors),
-            false => Ok(loaded),
-        }
+        load(&path, &self.env)
     }
 
     /// `ctl:` of the file, with what `restapi:` says in its place: how this node calls others. `None` if the file is invalid.

@@ -251,6 +251,7 @@ fn report(node: usize) -> Report {
             measurements: Some(Arc::new(measurements())),
             ..Monitoring::default()
         },
+        self_tests: Default::default(),
         ..Report::first(info(node))
     }
 }

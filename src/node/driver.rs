@@ -725,9 +725,6 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
             .iter()
             .map(|text| Condition::new(Code::TlsFileUnusable, text)),
     );
-    let disabled =
-        |why| Condition::new(Code::ProxyDown, format!("its proxy is disabled: {why}")).critical_if(true);
-    found.extend(parts.config.proxy_errors.iter().map(disabled));
     found.extend(
         parts
             .proxy

@@ -49,10 +49,7 @@ fn log_change(facts: &Facts, epoch: Epoch, pause_ms: u64) -> Option<()> {
 
 /// For how long a primary has been unable to commit, although its gate may be open.
 fn hung_ms(report: &Report) -> u64 {
-    let still_commits = report
-        .self_tests
-        .as_ref()
-        .is_some_and(|tests| tests.still_commits);
+    let still_commits = report.self_tests.still_commits;
     let blocks =
         |problem: &&TestProblem| matches!(problem.test, Test::Query | Test::DataDisk) && !still_commits;
     report
@@ -124,8 +121,7 @@ mod tests {
             is_error: false,
         };
         let members = Arc::make_mut(&mut hanging.members);
-        let tests = members[0].report.self_tests.get_or_insert_default();
-        tests.problems.push(problem);
+        members[0].report.self_tests.problems.push(problem);
         let mut gap = Gap::default();
         gap.observe(&hanging, NOW);
         assert_eq!(gap.observe(&taken_over(NOW), NOW), Some(10_150));

@@ -74,24 +74,18 @@ impl WriterStatus {
     }
 }
 
-/// The primary's request; for a primary that makes none, the switchover that has begun.
+/// The primary's request.
 fn pause_request(facts: &Facts) -> Option<Revision> {
     let (primary, _) = facts.state.primacy.last()?;
     let mut reports = facts.members.iter().map(|aged| &aged.report);
-    match reports.find(|report| report.member() == primary && report.requests_pauses) {
-        Some(report) => report.pause_request,
-        None => {
-            let switchover = facts.state.switchover.as_ref()?;
-            switchover.under_way.as_ref().map(|_| switchover.asked)
-        }
-    }
+    reports.find(|report| report.member() == primary)?.pause_request
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::fixtures::{NOW, facts, name};
-    use matriarch_core::cluster::{Epoch, Primacy, Report, Switchover, SwitchoverUnderWay};
+    use matriarch_core::cluster::{Epoch, Primacy, Report};
     use std::sync::Arc;
 
     fn shown(facts: &Facts, now: Moment) -> String {
@@ -137,26 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn a_switchover_that_has_begun_is_a_pause_request_unless_the_primary_makes_its_own() {
+    fn only_the_primary_requests_a_pause() {
         let mut facts = facts(0);
-        let state = Arc::make_mut(&mut facts.state);
-        state.switchover = Some(Switchover {
-            failover: false,
-            from: None,
-            to: None,
-            at: None,
-            accept_loss: false,
-            under_way: None,
-            asked: Revision(9),
-        });
-        assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2");
-        let state = Arc::make_mut(&mut facts.state);
-        state.switchover.as_mut().unwrap().under_way = Some(SwitchoverUnderWay {
-            epoch: Epoch(1),
-            to: name(1),
-        });
-        assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2, moving");
-        report(&mut facts, 0, |report| report.requests_pauses = true);
+        report(&mut facts, 1, |report| report.pause_request = Some(Revision(9)));
         assert_eq!(WriterStatus::of(&facts, NOW).pause, None);
         report(&mut facts, 0, |report| report.pause_request = Some(Revision(11)));
         assert_eq!(WriterStatus::of(&facts, NOW).pause, Some(Revision(11)));

@@ -218,19 +218,9 @@ impl Evidence {
             return Self::default();
         };
         let options = proxy.options.latest();
-        let networks = match options.servers.iter().find(|known| known.endpoint == *server) {
-            Some(known) => known
-                .networks
-                .iter()
-                .filter_map(|text| text.parse().ok())
-                .collect(),
-            // A daemon of version 0.9.0 describes no server.
-            None => matriarch_base::sys::local_networks()
-                .into_iter()
-                .flatten()
-                .map(|(_, network)| network)
-                .collect(),
-        };
+        let known = options.servers.iter().find(|known| known.endpoint == *server);
+        let networks = known.into_iter().flat_map(|known| &known.networks);
+        let networks = networks.filter_map(|text| text.parse().ok()).collect();
         Self {
             rules: proxy.access.of(proxy, server, role.loaded_at).await,
             role: Some(role),

@@ -98,7 +98,8 @@ pub struct ProxyRole {
     pub username: String,
     /// The password, if one is needed.
     pub password: Option<String>,
-    /// The cluster's superuser, which a proxy of version 0.9.0 requires.
+    /// The cluster's superuser. It is never read, but a proxy of version 0.10.0 requires the field.
+    #[serde(default)]
     pub superuser: String,
     /// A database that the role may connect to.
     pub database: String,

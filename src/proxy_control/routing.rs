@@ -113,14 +113,12 @@ pub(crate) fn proxy_role(section: &Proxy, postgres: &PostgresConfig) -> ProxyRol
 
 /// What the members report about their servers. What they do not report at the moment stays as it is `known`.
 fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
-    let own = facts.report.monitoring.measurements.as_deref();
     let describe = |(name, member): (&MemberName, &Member)| {
         let endpoint = member.info.postgres.clone()?;
         let known = known.iter().find(|known| known.endpoint == endpoint);
         let aged = facts.members.iter().find(|aged| aged.report.member() == name);
         let theirs = aged.and_then(|aged| aged.report.monitoring.measurements.as_deref());
-        // Version 0.9.0 reports none, and is assumed to be on the same networks as this node.
-        let networks = theirs.and_then(|all| all.networks.as_ref().or(own?.networks.as_ref()));
+        let networks = theirs.and_then(|all| all.networks.as_ref());
         Some(ServerInfo {
             endpoint,
             networks: networks

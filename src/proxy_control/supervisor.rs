@@ -78,9 +78,6 @@ struct SentState {
 impl ProxySupervisor {
     /// Runs until asked to stop and the proxy has exited.
     pub async fn run(mut self) {
-        for why in &self.config.latest().proxy_errors {
-            tracing::error!("the proxy is disabled: {why}");
-        }
         // A running proxy then keeps its certificate when the daemon is restarted.
         let _ = tokio::time::timeout(CERTIFICATE_WAIT, self.certificates.changed()).await;
         let mut last_error = String::new();

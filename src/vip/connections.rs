@@ -21,9 +21,8 @@ const ACKNOWLEDGED: u16 = 0x5;
 const HEADER: usize = 16;
 const ID: usize = 48;
 const REQUEST: u32 = 72;
-/// The offsets of the local and the peer's address in an `inet_diag_sockid`, which begins with the local port.
+/// The offset of the local address in an `inet_diag_sockid`.
 const LOCAL: usize = 4;
-const PEER: usize = 20;
 /// The TCP states in which the peer may wait for data or for the close: ESTABLISHED, FIN_WAIT1, CLOSE_WAIT, LAST_ACK, CLOSING.
 const OPEN_STATES: u32 = 1 << 1 | 1 << 4 | 1 << 8 | 1 << 9 | 1 << 11;
 /// Linux's `AF_INET`, `AF_INET6` and `IPPROTO_TCP`.
@@ -49,9 +48,9 @@ impl Connection {
         })
     }
 
-    /// The address at this offset of the id. A socket that listens on `::` reports IPv4 addresses as mapped ones.
-    fn address(&self, offset: usize) -> Option<IpAddr> {
-        let address = self.id.get(offset..)?;
+    /// The local address. A socket that listens on `::` reports IPv4 addresses as mapped ones.
+    fn address(&self) -> Option<IpAddr> {
+        let address = self.id.get(LOCAL..)?;
         Some(match self.family {
             INET => IpAddr::from(*address.first_chunk::<4>()?),
             _ => IpAddr::from(*address.first_chunk::<16>()?).to_canonical(),
@@ -61,19 +60,7 @@ impl Connection {
 
 /// The connections with this local address whose peer has not yet acknowledged a close.
 pub(super) async fn list(address: IpAddr) -> io::Result<Vec<Connection>> {
-    tokio::task::spawn_blocking(move || select(|one| one.address(LOCAL) == Some(address))).await?
-}
-
-/// The addresses of the peers that are connected to this listening address.
-pub(crate) fn peers(listener: std::net::SocketAddr) -> io::Result<Vec<IpAddr>> {
-    let ip = listener.ip();
-    let port = listener.port().to_be_bytes();
-    let found =
-        select(|one| one.id.starts_with(&port) && (ip.is_unspecified() || one.address(LOCAL) == Some(ip)))?;
-    Ok(found
-        .iter()
-        .filter_map(|one| one.address(PEER).filter(|peer| Some(*peer) != one.address(LOCAL)))
-        .collect())
+    tokio::task::spawn_blocking(move || select(|one| one.address() == Some(address))).await?
 }
 
 fn select(is_wanted: impl Fn(&Connection) -> bool) -> io::Result<Vec<Connection>> {

@@ -37,7 +37,6 @@ mod announce;
 mod connections;
 mod link;
 
-pub(crate) use connections::peers;
 pub use link::interface_name;
 
 use crate::log::WarnOnce;

@@ -61,9 +61,8 @@ pub async fn await_proven(testbed: &Testbed) -> Result<(usize, usize), Error> {
             let health = status.and_then(|(_, text)| serde_json::from_str::<Health>(&text).ok());
             let is_proven = health.is_some_and(|health| {
                 let passes = |tests: &matriarch_core::cluster::SelfTests| tests.unproven.is_empty();
-                // An earlier release reports none.
                 health.members.iter().all(|member| {
-                    member.loss_is_survived == Some(true) && member.self_tests.as_ref().is_none_or(passes)
+                    member.loss_is_survived == Some(true) && member.self_tests.as_ref().is_some_and(passes)
                 })
             });
             // A rolling restart continues after the operator has interrupted its command.

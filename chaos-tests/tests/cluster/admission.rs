@@ -4,7 +4,7 @@ use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::rng::Rng;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, certificate, processes};
-use matriarch_core::cluster::{Code, Condition, Severity};
+use matriarch_core::cluster::{Code, Condition};
 use nix::sys::signal::Signal;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -533,8 +533,8 @@ async fn strangers_learn_nothing_about_roles_and_do_not_keep_others_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_stops_an_update_that_would_lock_clients_out() {
-    let (mut cluster, _) = start(1).await;
+async fn check_reports_what_would_lock_clients_out() {
+    let (cluster, _) = start(1).await;
     let file = cluster.nodes[0].file();
     let check = async |expected, text: &str| {
         let (code, output) = matriarch(&["check", file.to_str().unwrap()]).await;
@@ -542,9 +542,6 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
     };
     load_rules(&cluster, "hostssl all all 127.0.0.1/32 scram-sha-256").await;
     check(0, "hostssl all all samenet scram-sha-256").await;
-    let connected = APP.socket(&cluster.nodes[0], RW).await.unwrap();
-    check(1, "hostssl all all 127.0.0.9/32 scram-sha-256").await;
-    drop(connected);
     load_rules(&cluster, "host all all 127.0.0.0/8 trust\nhost all all all md5").await;
     check(0, "lets the proxy connect without one").await;
 
@@ -562,28 +559,14 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
             1,
             "is not a superuser",
         ),
-        ("proxy: {", "certfile: /dev/null, ", 1, "passthrough was removed"),
-        ("proxy: {", "tls: passthrough, ", 1, "HAProxy"),
         (
-            "\npostgresql:\n",
-            "  proxy_address: 10.0.0.1:6432\n",
+            "proxy: {",
+            "certfile: /dev/null, ",
             1,
-            "--pgbouncer",
+            "could not load the certificate",
         ),
-        ("proxy: {", "pool_mode: transaction, ", 1, "--pgbouncer"),
     ] {
         std::fs::write(&file, original.replace(old, &format!("{old}{new}"))).unwrap();
         check(code, text).await;
     }
-    cluster.nodes[0].kill_daemon();
-    cluster.nodes[0].start();
-    assert_eq!(
-        await_condition(&cluster, Code::ProxyDown, "pool_mode")
-            .await
-            .severity,
-        Severity::Critical
-    );
-    let is_closed = async || APP.socket(&cluster.nodes[0], RW).await.is_err();
-    cluster.until("the proxy has stopped", STARTUP_S, is_closed).await;
-    cluster.await_primary(STARTUP_S, |_| true).await;
 }

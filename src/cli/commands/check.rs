@@ -75,9 +75,6 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             machine(&mut findings, &loaded.config);
             super::check_proxy::login(&mut findings, &loaded.config, env);
         }
-        findings
-            .errors
-            .extend(loaded.config.proxy_errors.iter().map(Problem::to_string));
     }
     findings
 }

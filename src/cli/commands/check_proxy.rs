@@ -5,7 +5,6 @@ use crate::certificates::Certificates;
 use crate::cli::client::Client;
 use crate::cli::{Cluster, Target, block_on, refused};
 use crate::proxy_control::proxy_role;
-use ipnet::IpNet;
 use matriarch_core::cluster::Endpoint;
 use matriarch_core::config::{self, Config, Proxy};
 use matriarch_postgres::{ClientRules, Postgres};
@@ -23,9 +22,6 @@ const BESIDES: u64 = 64;
 
 /// The time limit for reading the list of members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The rule that confirms that only the members are to be admitted.
-const REJECT_OTHERS: &str = "host all all all reject";
 
 /// The proxy's listen addresses with their keys.
 pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
@@ -54,7 +50,7 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     let shown = shown.filter(|(file, _)| known.has_server || file.exists());
     let why = matriarch_proxy::check_certificate(&crate::proxy_control::certificate(proxy, shown)?)?;
     findings.errors.push(format!(
-        "{}: proxy: could not load the certificate: {why}; the fallback to TLS passthrough was removed. \
+        "{}: proxy: could not load the certificate: {why}. \
          Hint: set proxy.certfile and proxy.keyfile, and proxy.keyfile_password for an encrypted key",
         config.path.display()
     ));
@@ -65,7 +61,7 @@ fn is_in_use(address: impl ToSocketAddrs) -> bool {
     TcpListener::bind(address).is_err_and(|why| why.kind() == std::io::ErrorKind::AddrInUse)
 }
 
-/// If this node's daemon is running, tries the proxy's own login at every server. A proxy of version 0.9.0 admits clients without it.
+/// If this node's daemon is running, tries the proxy's own login at every server.
 pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<String, String>) -> Option<()> {
     let section = config
         .proxy
@@ -114,8 +110,7 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
     Some(())
 }
 
-/// Reports rules that admit no client of the proxy. That is an error if the proxy is in use, because one of version 0.9.0 admits these
-/// clients: a rolling update then ends before it locks them out.
+/// Reports rules that admit no client of the proxy.
 pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
     let proxy = config.proxy.as_ref()?;
     let section = config.postgresql.as_ref()?;
@@ -141,95 +136,33 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
             "{file}: proxy.access: rejects this node's PgBouncer. Hint: {hint}"
         ));
     }
-    let mut usage = Usage {
-        members: member_hosts(config, &section.connect.host),
-        own: (section.connect.host.as_str(), 0)
-            .to_socket_addrs()
-            .ok()
-            .and_then(|mut all| Some(all.next()?.ip())),
-        balancers: &proxy.proxy_protocol,
-        is_serving: false,
-        peers: Vec::new(),
-    };
-    let listening = [&proxy.rw, &proxy.ro]
-        .into_iter()
-        .flat_map(|address| address.to_socket_addrs().into_iter().flatten());
-    for address in listening.filter(|address| is_in_use(address)) {
-        usage.is_serving |= !address.ip().is_loopback();
-        let peers = or_warn(findings, "the connected clients", crate::vip::peers(address));
-        usage.peers.extend(peers.into_iter().flatten());
-    }
-    for Lockout { is_error, message } in usage.lockouts(place, &text) {
-        let list = if is_error {
-            &mut findings.errors
-        } else {
-            &mut findings.warnings
-        };
-        list.push(format!("{file}: {message}"));
-    }
+    let members = member_hosts(config, &section.connect.host);
+    let own = (section.connect.host.as_str(), 0).to_socket_addrs().ok();
+    let own = own.and_then(|mut all| Some(all.next()?.ip()));
+    let found = lockout(place, &text, &members, own);
+    findings
+        .warnings
+        .extend(found.map(|why| format!("{file}: {why}")));
     Some(())
 }
 
-/// How this node's proxy is used now.
-struct Usage<'a> {
-    /// The names and addresses of the members.
-    members: Vec<String>,
-    /// This member's address.
-    own: Option<IpAddr>,
-    balancers: &'a [IpNet],
-    /// Whether it accepts connections from other machines.
-    is_serving: bool,
-    /// The addresses that are connected to it.
-    peers: Vec<IpAddr>,
-}
-
-/// A reason why the proxy would refuse its clients.
-struct Lockout {
-    is_error: bool,
-    message: String,
-}
-
-impl Usage<'_> {
-    /// Judges the text of the rules, which come from `place`.
-    fn lockouts(&self, place: &str, text: &str) -> Vec<Lockout> {
-        let rules = ClientRules::parse(text);
-        let mut found = Vec::new();
-        if let Some(rule) = self.own.and_then(|own| rules.trusting(own, &self.members)) {
-            found.push(Lockout {
-                is_error: self.is_serving,
-                message: format!(
-                    "the proxy refuses clients that need a password, because \"{rule}\" in {place} lets the proxy connect without one. \
-                     Hint: use the clients' method in that rule"
-                ),
-            });
-        }
-        let is_closed = rules.admit_only(&self.members);
-        let refused = self.peers.iter().copied().find(|peer| {
-            let is_balancer = self.balancers.iter().any(|network| network.contains(peer));
-            !self.members.contains(&peer.to_string())
-                && (is_closed || !is_balancer && !rules.may_admit(*peer, &self.members))
-        });
-        let problem = match (is_closed, refused) {
-            (true, None) => "admits only the members".to_owned(),
-            (true, Some(client)) => format!("admits only the members, not {client}, which is connected now"),
-            (false, Some(client)) => format!("does not admit {client}, which is connected now"),
-            (false, None) => return found,
-        };
-        let line =
-            rules.suggest(&refused.map_or("samenet".to_owned(), |client| IpNet::from(client).to_string()));
-        let is_intended = text
-            .lines()
-            .any(|line| line.split_whitespace().eq(REJECT_OTHERS.split(' ')));
-        found.push(Lockout {
-            is_error: refused.is_some() || self.is_serving && !is_intended,
-            message: format!(
-                "the proxy applies {place} to the addresses of its clients, and it {problem}. \
-                 Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`; \
-                 if all clients run on the members, end the rules with \"{REJECT_OTHERS}\""
-            ),
-        });
-        found
+/// Why the proxy of the member at `own` would refuse its clients under the rules in `text`, which come from `place`.
+fn lockout(place: &str, text: &str, members: &[String], own: Option<IpAddr>) -> Option<String> {
+    let rules = ClientRules::parse(text);
+    if let Some(rule) = own.and_then(|own| rules.trusting(own, members)) {
+        return Some(format!(
+            "the proxy refuses clients that need a password, because \"{rule}\" in {place} lets the proxy connect without one. \
+             Hint: use the clients' method in that rule"
+        ));
     }
+    rules.admit_only(members).then(|| {
+        format!(
+            "the proxy applies {place} to the addresses of its clients, and it admits only the members. \
+             Hint: unless all clients run on the members, add a line for their network on every member, such as \"{}\", \
+             and run `matriarch reload`",
+            rules.suggest("samenet")
+        )
+    })
 }
 
 /// The names and addresses of the members, as far as the node file shows them.
@@ -272,35 +205,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lockout_is_an_error_only_if_the_proxy_is_in_use() {
-        const MEMBERS: &str = "host all all {members} md5";
-        const CLOSED: &str = "host all all {members} md5\nhost all all all reject";
-        const NETWORK: &str = "host all all {members} md5\nhost all all 10.1.0.0/16 md5";
-        const TRUSTED: &str = "host all all {members} trust\nhost all all all md5";
-        for (rules, is_serving, peer, expected) in [
-            (MEMBERS, false, "", "warning"),
-            (MEMBERS, true, "", "error"),
-            (CLOSED, true, "10.0.0.1", "warning"),
-            (CLOSED, true, "10.1.0.7", "error"),
-            (NETWORK, true, "10.1.0.7", ""),
-            (NETWORK, true, "10.2.0.7", "error"),
-            (NETWORK, true, "10.9.0.7", ""),
-            (TRUSTED, false, "", "warning"),
-            (TRUSTED, true, "", "error"),
-        ] {
-            let usage = Usage {
-                members: vec!["10.0.0.1".to_owned()],
-                own: "10.0.0.1".parse().ok(),
-                balancers: &["10.9.0.0/24".parse().unwrap()],
-                is_serving,
-                peers: peer.parse().into_iter().collect(),
-            };
-            let found = usage.lockouts("pg_hba.conf", rules).into_iter();
-            let found: String = found
-                .map(|one| if one.is_error { "error" } else { "warning" })
-                .collect();
-            assert_eq!(found, expected, "{rules}, {is_serving}, {peer}");
-        }
+    fn rules_that_lock_all_clients_out_are_found() {
+        let found = |rules| {
+            lockout(
+                "pg_hba.conf",
+                rules,
+                &["10.0.0.1".to_owned()],
+                "10.0.0.1".parse().ok(),
+            )
+        };
+        let closed = found("host all all {members} md5\nhost all all all reject").unwrap();
+        assert!(closed.contains("\"host all all samenet md5\""), "{closed}");
+        let trusted = found("host all all {members} trust\nhost all all all md5").unwrap();
+        assert!(trusted.contains("connect without one"), "{trusted}");
+        assert_eq!(
+            found("host all all {members} md5\nhost all all 10.1.0.0/16 md5"),
+            None
+        );
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub struct Command {
     /// Wall clock of the proposer, milliseconds since 1970; for people, and for [`super::State::impaired_at_ms`].
     pub at_ms: u64,
     /// The write pauses that members have measured and that the history lacks, for people; see [`super::Monitoring::write_pause`]. They
-    /// have no command of their own, because version 0.9.0 could not apply it.
+    /// are not worth a command of their own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_pauses: Vec<(Epoch, u64)>,
     /// The change.

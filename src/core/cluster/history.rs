@@ -43,7 +43,7 @@ pub struct Event {
     pub reason: String,
     /// Wall-clock time, milliseconds since 1970.
     pub at_ms: u64,
-    /// Set if a primary takes the place of an earlier one, or restarts. Version 0.9.0 does not record it.
+    /// Set if a primary takes the place of an earlier one, or restarts. Events that version 0.9.0 stored lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<PrimaryChange>,
 }

@@ -115,7 +115,7 @@ pub struct Measurements {
     /// The inodes of those that count them and have used more than half.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub inodes: BTreeMap<String, Usage>,
-    /// `None` until a start of the running server has been tested, and from version 0.9.0.
+    /// `None` until a start of the running server has been tested.
     pub installation: Option<Installation>,
     /// `None` while the running server has not answered.
     pub server: Option<ServerMeasurements>,
@@ -243,9 +243,9 @@ pub struct ServerMeasurements {
     pub upstream_stalled_ms: u64,
     /// `None` while `archive_mode` is off.
     pub archiver: Option<ArchiverStatus>,
-    /// `None` from version 0.9.0.
+    /// `None` if it is unknown.
     pub archiving: Option<Archiving>,
-    /// `None` from version 0.9.0.
+    /// `None` if they are unknown.
     pub parameters: Option<UnmanagedParameters>,
     /// Slots whose WAL was removed.
     pub lost_slots: Vec<String>,

@@ -425,7 +425,7 @@ pub struct Report {
     pub serves: bool,
     /// Primary: it is about to close its gate, and asks the members to pause PgBouncer. The revision identifies the request.
     pub pause_request: Option<Revision>,
-    /// Whether `pause_request` is meaningful. Version 0.9.0 neither sends it nor passes it on.
+    /// Always set, and never read: version 0.10.0 ignores `pause_request` without it.
     #[serde(default)]
     pub requests_pauses: bool,
     /// Primary: it still serves, and prepares a planned stop.
@@ -462,9 +462,9 @@ pub struct Report {
     /// Its part in each running procedure, by the procedure's id.
     #[serde(default)]
     pub procedures: BTreeMap<Revision, MemberProgress>,
-    /// The results of its self-tests. Version 0.9.0 neither sends them nor passes them on.
-    #[serde(default)]
-    pub self_tests: Option<SelfTests>,
+    /// The results of its self-tests.
+    #[serde(default = "SelfTests::untested", deserialize_with = "SelfTests::or_untested")]
+    pub self_tests: SelfTests,
     /// Which of its last 32 reports each voter has answered late or not at all, as bits from the newest up, by Raft id; voters with none are
     /// omitted. A leader that could not confirm its leadership counts as late.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -479,6 +479,7 @@ impl Report {
     pub fn first(info: MemberInfo) -> Self {
         Self {
             info,
+            self_tests: SelfTests::untested(),
             ..Self::default()
         }
     }

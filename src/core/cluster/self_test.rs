@@ -97,6 +97,23 @@ pub struct SelfTests {
 }
 
 impl SelfTests {
+    /// Those of a member that has run none: it neither fails nor passes any.
+    pub fn untested() -> Self {
+        Self {
+            unproven: [
+                &Test::OF_A_PRIMARY[..],
+                &[Test::ClientLink, Test::ReplicationLink],
+            ]
+            .concat(),
+            ..Self::default()
+        }
+    }
+
+    /// Reads the field of a report, which is `null` in the first one of version 0.10.0.
+    pub(super) fn or_untested<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(Option::deserialize(from)?.unwrap_or_else(Self::untested))
+    }
+
     /// The first of these tests that has failed for `ms`.
     pub fn failure(&self, tests: &[Test], ms: u64) -> Option<&TestProblem> {
         let mut problems = self.problems.iter();
@@ -105,17 +122,17 @@ impl SelfTests {
 }
 
 impl Report {
-    /// The problems of its self-tests. Version 0.9.0 reports none.
+    /// The problems of its self-tests.
     pub fn problems(&self) -> impl Iterator<Item = &TestProblem> {
-        self.self_tests.iter().flat_map(|tests| &tests.problems)
+        self.self_tests.problems.iter()
     }
 
     /// See [`SelfTests::failure`].
     pub fn failure(&self, tests: &[Test], ms: u64) -> Option<&TestProblem> {
-        self.self_tests.as_ref()?.failure(tests, ms)
+        self.self_tests.failure(tests, ms)
     }
 
-    /// Whether it runs this test, and has passed it throughout its limit. Never true for version 0.9.0.
+    /// Whether it runs this test, and has passed it throughout its limit.
     pub fn passes(&self, test: Test) -> bool {
         let runs = match test {
             Test::RaftDisk => true,
@@ -125,10 +142,7 @@ impl Report {
                 .as_ref()
                 .is_some_and(|postgres| postgres.state == super::PostgresState::Running),
         };
-        runs && self
-            .self_tests
-            .as_ref()
-            .is_some_and(|tests| !tests.unproven.contains(&test))
+        runs && !self.self_tests.unproven.contains(&test)
     }
 
     /// Whether this voter has answered none of the member's last `count` reports in time, of at most 32.

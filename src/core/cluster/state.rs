@@ -85,8 +85,7 @@ pub struct State {
     pub remote_clusters: BTreeMap<ClusterId, ClusterInfo>,
     /// Every later timeline began with an election that kept all acknowledged commits. `None` without synchronous replication.
     pub lossless_since: Option<Timeline>,
-    /// When the replacement of an impaired primary last began, milliseconds since 1970. It only limits their rate, so it is harmless
-    /// that version 0.9.0 does not record it.
+    /// When the replacement of an impaired primary last began, milliseconds since 1970. It only limits their rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impaired_at_ms: Option<u64>,
     /// The timeline at that time. If it is still the current one, that replacement has failed.

@@ -42,8 +42,6 @@ pub struct Config {
     pub notify: Notify,
     /// The built-in proxy, if there is one.
     pub proxy: Option<Proxy>,
-    /// The removed features that `proxy:` relies on. With any, the node runs without its proxy.
-    pub proxy_errors: Vec<super::Problem>,
     /// Logging.
     pub log: Log,
     /// How the command line and other nodes call the REST API.

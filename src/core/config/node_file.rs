@@ -38,7 +38,6 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     let holds_data = holds_data(reader);
     // Accepted for compatibility with Patroni; nothing uses the value.
     reader.text("namespace");
-    let proxy_errors = super::proxy::removed_features(reader, holds_data);
     let config = Config {
         path: path.to_owned(),
         restapi: restapi::read(reader, &own_host),
@@ -52,8 +51,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         watchdog: super::watchdog::read(reader),
         vip: vip(reader),
         notify: super::notify::read(reader),
-        proxy: super::proxy::read(reader).filter(|_| proxy_errors.is_empty()),
-        proxy_errors,
+        proxy: super::proxy::read(reader, holds_data),
         log: super::log::read(reader),
         ctl: restapi::ctl(reader),
         pem_files: reader.pem_files(),

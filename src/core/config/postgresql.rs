@@ -26,7 +26,7 @@ section! {
     ["listen", Text, Required("0.0.0.0:5432"), "Addresses and port on which PostgreSQL listens: address[,address]:port."].fixed().variable()
     listen: Listen = listen(reader, key);
 
-    ["proxy_address", Address, Optional("10.0.0.11:6432"), "Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url. Cannot be combined with the built-in proxy."].variable()
+    ["proxy_address", Address, Optional("10.0.0.11:6432"), "Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url."].variable()
     pooler: Option<Endpoint> = pooler(reader, key);
 
     ["connect_address", Address, Optional("10.0.0.11:5432"), "Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0."].variable()

@@ -4,7 +4,6 @@ use super::access::AccessRule;
 use super::allowlist::Allowed;
 use super::model::{Config, Credentials};
 use super::node_file::credentials;
-use super::problem::Problem;
 use super::reader::Reader;
 use super::secret::Secret;
 use super::units;
@@ -93,7 +92,6 @@ section! {
 pub enum MoveSessions {
     /// In a switchover or an upgrade cutover, if the old server has reported the session's state.
     #[default]
-    #[serde(alias = "always")]
     Switchover,
     /// Sessions end with their primary.
     Never,
@@ -113,8 +111,16 @@ impl Config {
 }
 
 /// Without the section there is no proxy; an empty section uses all defaults.
-pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
-    reader.root().has_key("proxy").then_some(())?;
+pub(crate) fn read(reader: &mut Reader, holds_data: bool) -> Option<Proxy> {
+    if !reader.root().has_key("proxy") {
+        return None;
+    }
+    if !holds_data {
+        let message = "has no effect: a witness cannot check logins, so it runs no proxy. \
+             Hint: remove the section, and use the proxies of the other members";
+        reader.warn("proxy", message);
+        return None;
+    }
     let proxy = Proxy::read_fields(reader);
     if proxy.rw == proxy.ro && !proxy.rw.is_empty() {
         let message = format!("{} is also used by proxy.rw. Hint: choose another port", proxy.ro);
@@ -139,41 +145,9 @@ fn access_rules(reader: &mut Reader, key: &str) -> Vec<AccessRule> {
         .collect()
 }
 
-/// The features of version 0.9.0 that the section relies on and that were removed. Ignoring them would change who is admitted, or
-/// exhaust the server's connections.
-pub(crate) fn removed_features(reader: &mut Reader, holds_data: bool) -> Vec<Problem> {
-    const POOLING: &str = "run PgBouncer in front of the proxy, as `matriarch init --pgbouncer` sets it up (docs/how-to/set-up-pgbouncer.md)";
-    let is = |key, value| is_written(reader, key, value);
-    let features = [
-        (is("proxy.pool_mode", "transaction"), "proxy.pool_mode", format!("transaction pooling was removed. Hint: remove the key, and {POOLING}")),
-        (is("proxy.tls", "passthrough"), "proxy.tls",
-            "passthrough was removed. Hint: remove the key, so that the proxy terminates TLS; clients with certificates can use \
-             the virtual IP, HAProxy or a multi-host connection string".to_owned()),
-        (!holds_data, "proxy",
-            "a witness cannot run the proxy: it cannot check logins, and TLS passthrough was removed. Hint: remove the section, \
-             and use the proxies of the other members".to_owned()),
-        (reader.has("postgresql.proxy_address"), "postgresql.proxy_address",
-            format!("the built-in proxy no longer routes to a pooler. Hint: remove the proxy section, or remove this key and {POOLING}")),
-    ];
-    let used = features
-        .into_iter()
-        .filter(|(is_used, ..)| *is_used && reader.root().has_key("proxy"));
-    let errors: Vec<_> = used
-        .map(|(_, key, message)| reader.problem_for(key, message))
-        .collect();
-    reader
-        .warnings
-        .retain(|warning| errors.iter().all(|error| error.key != warning.key));
-    errors
-}
-
-fn is_written(reader: &Reader, key: &str, value: &str) -> bool {
-    let text = reader.root().at(key).and_then(|node| node.text());
-    text.is_some_and(|text| text.trim().eq_ignore_ascii_case(value))
-}
-
 fn move_sessions(reader: &mut Reader, key: &str) -> MoveSessions {
-    if is_written(reader, key, "always") {
+    let written = reader.root().at(key).and_then(|node| node.text());
+    if written.is_some_and(|text| text.trim().eq_ignore_ascii_case("always")) {
         reader.warn(key, "`always` now means `switchover`: sessions are no longer moved after a failover. Hint: remove the key");
     } else if reader.choice(key) == Some("never") {
         return MoveSessions::Never;

@@ -74,7 +74,7 @@ impl Reader {
         self.warnings.push(warning);
     }
 
-    pub(crate) fn problem_for(&self, path: &str, message: String) -> Problem {
+    fn problem_for(&self, path: &str, message: String) -> Problem {
         let path = self.written_as(path);
         let mut node = &self.root;
         for name in path.split('.') {

@@ -104,7 +104,7 @@ fn masked(path: &str, value: Json) -> Json {
         Json::Array(items) if items.iter().all(|item| is_public(path, item)) => {
             items.into_iter().map(|item| masked(path, item)).collect()
         }
-        // A list keeps its length, because version 0.9.0 restores its items by position.
+        // A list keeps its length, because its items are restored by position.
         Json::Array(items) => items
             .into_iter()
             .map(|item| {
@@ -148,7 +148,7 @@ pub(super) fn reveal(change: &mut Json, stored: Option<&Json>, path: &str) -> Re
                 .into_iter()
                 .try_for_each(|item| reveal(item, hidden.next(), path))
         }
-        (change, Some(stored)) if change.as_str().is_some_and(|text| stands_for(text, stored)) => {
+        (change, Some(stored)) if change == STARS && !stored.is_null() => {
             change.clone_from(stored);
             Ok(())
         }
@@ -157,18 +157,6 @@ pub(super) fn reveal(change: &mut Json, stored: Option<&Json>, path: &str) -> Re
              `matriarch show-config` prints it for a user who may change it"
         ))),
     }
-}
-
-/// Whether `text` is a masked form of the stored value. Version 0.9.0 masks parts of words instead of whole values.
-fn stands_for(text: &str, stored: &Json) -> bool {
-    let fits = |(shown, word): (&str, &str)| match shown.split_once(STARS) {
-        Some((start, end)) => word.starts_with(start) && word.ends_with(end),
-        None => shown == word,
-    };
-    let shown = text.split(' ');
-    let words = stored.as_str().unwrap_or_default().split(' ');
-    !stored.is_null()
-        && (text == STARS || shown.clone().count() == words.clone().count() && shown.zip(words).all(fits))
 }
 
 /// The differences between two dynamic configurations, with old and new values, masked.
@@ -278,13 +266,7 @@ mod tests {
             (json!({"a": STARS}), json!({}), None),
             (json!({"a": [STARS]}), json!({"a": null}), None),
             (json!("******** -v"), json!("push %p"), None),
-            // As version 0.9.0 shows them.
-            (
-                json!(["b secret=********", "a"]),
-                json!(["a", "b secret=x"]),
-                Some(json!(["b secret=x", "a"])),
-            ),
-            (json!("b secret=********"), json!("b secret=x -v"), None),
+            (json!("b secret=********"), json!("b secret=x"), None),
         ] {
             assert_eq!(back(change.clone(), stored), result, "{change}");
         }

@@ -154,7 +154,7 @@ pub(crate) fn is_doubtful(view: &View<'_>, name: &MemberName) -> bool {
 /// `None` if it would not take that address as primary.
 pub(super) fn misses_vip(view: &View<'_>, name: &MemberName) -> Option<bool> {
     let report = &view.fresh(name)?.report;
-    (report.self_tests.as_ref()?.has_primary_vip && report.postgres.is_some()).then(|| {
+    (report.self_tests.has_primary_vip && report.postgres.is_some()).then(|| {
         report
             .monitoring
             .vip_failure()

@@ -49,9 +49,7 @@ pub fn defects(report: &Report, primary: Option<&Report>) -> Vec<(Defect, String
             format!("it would not be able to serve as primary, because {why}"),
         )
     }));
-    // Version 0.9.0 runs no self-tests, and does not report whether it shares the remaining defects.
-    let is_comparable = primary.is_none_or(|it| it.self_tests.is_some());
-    let Some(databases) = own.collations().filter(|_| is_comparable) else {
+    let Some(databases) = own.collations() else {
         return found;
     };
     let shared = other.and_then(|it| it.collations());

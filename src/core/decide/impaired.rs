@@ -94,7 +94,7 @@ pub(super) fn why_kept(view: &View<'_>) -> Option<String> {
 fn impairment(view: &View<'_>) -> Option<Impairment> {
     view.state.system_id?;
     let primary = &view.holding()?.report;
-    let tests = primary.self_tests.as_ref()?;
+    let tests = &primary.self_tests;
     let failure = |test: Test| tests.failure(&[test], test.limit_ms(view.settings));
     let client_link = failure(Test::ClientLink);
     // The primary steps down by itself for a definite error.
@@ -247,8 +247,7 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
 
 /// Whether this primary can neither commit nor stop: its disk hangs, and so do its transactions.
 pub fn is_stuck(primary: &Report) -> bool {
-    let tests = primary.self_tests.as_ref().filter(|tests| !tests.still_commits);
-    tests.is_some_and(|tests| tests.failure(&[Test::DataDisk], FAILED_MS).is_some())
+    !primary.self_tests.still_commits && primary.failure(&[Test::DataDisk], FAILED_MS).is_some()
 }
 
 /// Whether a failover no longer waits for the primary to stop by itself. Unless an operator has accepted the loss, that requires the proof
@@ -287,10 +286,9 @@ pub(super) fn is_suspect(view: &View<'_>, stalled_ms: u64) -> bool {
         return false;
     };
     let is_sound = |standby: &&Report| {
-        standby.self_tests.is_some()
-            && standby
-                .problems()
-                .all(|problem| problem.test == Test::ReplicationLink)
+        standby
+            .problems()
+            .all(|problem| problem.test == Test::ReplicationLink)
     };
     let sound = || standbys(view).filter(is_sound);
     let is_disk_slow = primary

@@ -128,6 +128,7 @@ impl Scenario {
             let mut report = Report::first(info.clone());
             report.postgres = Some(PostgresReport::default());
             report.empty = true;
+            report.self_tests.unproven.clear();
             let member = Member { info, fitness };
             scenario.state.members.insert((*name).into(), member);
             let received = ReceivedReport {

@@ -3,8 +3,7 @@
 use super::script_sync;
 use crate::cluster::{
     BootstrapOffer, Endpoint, Epoch, EpochClaim, Fork, Incarnation, MemberInfo, PostgresReport,
-    PostgresState, Reachability, Report, Revision, Role, SelfTests, Tags, Test, TestProblem, Timeline,
-    WalEnd,
+    PostgresState, Reachability, Report, Revision, Role, Tags, Test, TestProblem, Timeline, WalEnd,
 };
 
 /// Sets a value in a member's report.
@@ -80,10 +79,10 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             measurements.installed_majors =
                 Some(value.split(',').map(|major| major.parse().unwrap()).collect());
         }
-        "tested" => report.self_tests = Some(SelfTests::default()),
+        "passes" => report.self_tests = crate::cluster::SelfTests::default(),
         "vip" => {
             report.monitoring.vip = Some(([10, 0, 0, 9].into(), false));
-            report.self_tests.get_or_insert_default().has_primary_vip = value == "primary";
+            report.self_tests.has_primary_vip = value == "primary";
         }
         "misses-vip" => {
             let measured = report.monitoring.measurements.get_or_insert_default();
@@ -92,18 +91,14 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
-        "commits" => report.self_tests.get_or_insert_default().still_commits = value != "no",
-        "unproven" => report
-            .self_tests
-            .get_or_insert_default()
-            .unproven
-            .push(test(value)),
+        "commits" => report.self_tests.still_commits = value != "no",
+        "unproven" => report.self_tests.unproven.push(test(value)),
         "fails" | "hangs" | "slow" | "error" => {
             let mut parts = value.split('/');
             let test = test(parts.next().unwrap());
             let for_ms = number(parts.next().unwrap());
             let peer = parts.next().map(Into::into);
-            let tests = report.self_tests.get_or_insert_default();
+            let tests = &mut report.self_tests;
             tests
                 .problems
                 .retain(|problem| (problem.test, &problem.peer) != (test, &peer));

@@ -147,8 +147,7 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
     (2 * others.clone().count() > voters.len()).then_some(())?;
     let has_lost_disk = of(leader).is_some_and(has_failed_disk);
     // Only a failed disk needs a proven replacement. A daemon that has just started has proven nothing, and the lease would not wait.
-    let is_fit =
-        |report: &Report| report.passes(Test::RaftDisk) || !has_lost_disk && report.self_tests.is_some();
+    let is_fit = |report: &Report| !has_lost_disk || report.passes(Test::RaftDisk);
     // It skips the pre-vote, so a voter that can only receive would depose one leader after the other.
     let can_win = |report: &Report| {
         let reached = others

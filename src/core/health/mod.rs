@@ -318,7 +318,7 @@ impl<'a> Evidence<'a> {
             site: state.site(name).map(str::to_owned),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
-            self_tests: report.and_then(|report| report.self_tests.clone()),
+            self_tests: report.map(|report| report.self_tests.clone()),
             set_aside: report
                 .and_then(measurements)
                 .map_or_else(Vec::new, |all| all.set_aside.clone()),
@@ -355,10 +355,9 @@ fn missing_measurement(report: &Report) -> Option<Condition> {
             server: Some(_),
             replication_errors: Some(_),
             collations: Some(collations),
-            installation,
+            installation: Some(_),
             ..
-            // Version 0.9.0 reports neither.
-        }) if installation.is_some() || report.self_tests.is_none() => collations.error.clone()?,
+        }) => collations.error.clone()?,
         Some(_) => "its PostgreSQL has not been checked since its start".to_owned(),
     };
     Some(Condition::new(Code::NotMeasured, text))

@@ -35,11 +35,7 @@ fn fail(facts: &mut Facts, node: usize, test: Test, failed_ms: u64) {
         failed_ms,
         is_error: test == Test::ClientLink,
     };
-    report(facts, node)
-        .self_tests
-        .get_or_insert_default()
-        .problems
-        .push(problem);
+    report(facts, node).self_tests.problems.push(problem);
 }
 
 fn asynchronous(facts: &mut Facts) {
@@ -118,7 +114,6 @@ fn become_standby_cluster(facts: &mut Facts) {
 }
 
 fn lack_locale(facts: &mut Facts, node: usize) {
-    report(facts, 0).self_tests.get_or_insert_default();
     measured(facts, node).collations.as_mut().unwrap().unusable =
         [("shop".into(), "no locale".into())].into();
 }

@@ -132,7 +132,7 @@ impl Core {
             impostors,
             late_ms: 0,
             late_responses: Default::default(),
-            self_tests: Some(self.tests.results.clone()),
+            self_tests: self.tests.results.clone(),
             procedures: self
                 .requests
                 .rolling

@@ -236,7 +236,7 @@ impl Core {
             let errors = measurements.and_then(|all| all.replication_errors.as_ref());
             errors.is_some_and(|errors| !errors.contains_key(primary.member()))
         };
-        let is_sound = |primary: &Report| primary.self_tests.is_some() && primary.problems().next().is_none();
+        let is_sound = |primary: &Report| primary.problems().next().is_none();
         let stall = &self.stall;
         stall
             .served_ms(observed.now)

@@ -88,12 +88,6 @@ impl ClientRules {
         Self(fields(text).into_iter().filter(|rule| !is_other(rule)).collect())
     }
 
-    /// Whether some user may be admitted from this address. The rules for `members` are ignored.
-    pub fn may_admit(&self, client: IpAddr, members: &[String]) -> bool {
-        self.beyond(members)
-            .any(|rule| Self::matches(rule, client) != Some(Match::No))
-    }
-
     /// Whether no rule applies to a host other than these, given by name or address.
     pub fn admit_only(&self, members: &[String]) -> bool {
         self.beyond(members).next().is_none()

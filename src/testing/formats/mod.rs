@@ -22,8 +22,9 @@ type Shape = BTreeMap<String, String>;
 /// The end of the kind of a field that a reader does not require.
 const OPTIONAL: &str = ", optional";
 
-/// Optional fields that are no longer written and are ignored when read. Their names must not be used again.
-const RETIRED: [&str; 7] = [
+/// Optional fields and variants that no supported release writes. Their names must not be used again.
+const RETIRED: [&str; 8] = [
+    "$::options.move_sessions::always",
     "$::options.asker.owner",
     "$::options.asker.socket",
     "$.routes.behind",
