@@ -26,7 +26,7 @@ pub(super) fn find(wanted: &ConnectionKey<'_>) -> Option<Secret> {
     if path.metadata().ok()?.mode() & OTHERS != 0 {
         return None;
     }
-    find_in(&std::fs::read_to_string(path).ok()?, wanted)
+    find_in(&String::from_utf8_lossy(&std::fs::read(path).ok()?), wanted)
 }
 
 fn find_in(text: &str, wanted: &ConnectionKey<'_>) -> Option<Secret> {

@@ -5,6 +5,7 @@ use super::run::Program;
 use matriarch_base::sys;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
@@ -156,27 +157,37 @@ pub(super) fn replace(
 /// Replaces a file atomically; after a power failure it may be incomplete.
 pub(super) fn replace_without_sync(
     path: &Path,
-    text: &str,
+    bytes: &[u8],
     owner: Option<Owner>,
 ) -> Result<(), PostgresError> {
     let fresh = with_suffix(path, ".matriarch-tmp");
     remove_file(&fresh)?;
-    create_without_sync(&fresh, text.as_bytes(), owner)?;
+    create_without_sync(&fresh, bytes, owner)?;
     access(&fresh, || fs::rename(&fresh, path)).map_err(PostgresError::file("rename it", &fresh))
 }
 
 /// Replaces a file if its text differs; returns whether it did.
-pub(super) fn replace_changed(path: &Path, text: &str, owner: Option<Owner>) -> Result<bool, PostgresError> {
-    if read(path)?.as_deref() == Some(text) {
+pub(super) fn replace_changed(
+    path: &Path,
+    text: impl AsRef<[u8]>,
+    owner: Option<Owner>,
+) -> Result<bool, PostgresError> {
+    if read_bytes(path)?.as_deref() == Some(text.as_ref()) {
         return Ok(false);
     }
     replace(path, text, owner).map(|()| true)
 }
 
-/// Reads a file as text; `None` if it does not exist.
+/// Reads a file as text, to parse or display it; `None` if it does not exist. Bytes that are not UTF-8 are replaced, so whatever is
+/// written back must come from [`read_bytes`].
 pub(super) fn read(path: &Path) -> Result<Option<String>, PostgresError> {
+    Ok(read_bytes(path)?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// Reads a file; `None` if it does not exist.
+pub(super) fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, PostgresError> {
     match access(path, || fs::read(path)) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Ok(bytes) => Ok(Some(bytes)),
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(None),
         Err(why) => Err(PostgresError::file("read the file", path)(why)),
     }
@@ -373,6 +384,12 @@ fn mount_of(path: &Path) -> Option<String> {
 
 /// The sorted names in a directory; `None` if it does not exist.
 pub(super) fn names(path: &Path) -> Result<Option<Vec<String>>, PostgresError> {
+    let text = |name: &OsString| name.to_string_lossy().into_owned();
+    Ok(exact_names(path)?.map(|names| names.iter().map(text).collect()))
+}
+
+/// The same for a directory of the operator's files, whose names need not be UTF-8.
+pub(super) fn exact_names(path: &Path) -> Result<Option<Vec<OsString>>, PostgresError> {
     let entries = match access(path, || fs::read_dir(path)) {
         Ok(entries) => entries,
         Err(why) if why.kind() == ErrorKind::NotFound => return Ok(None),
@@ -381,7 +398,7 @@ pub(super) fn names(path: &Path) -> Result<Option<Vec<String>>, PostgresError> {
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry.map_err(PostgresError::file("list the directory", path))?;
-        names.push(entry.file_name().to_string_lossy().into_owned());
+        names.push(entry.file_name());
     }
     names.sort();
     Ok(Some(names))

@@ -273,17 +273,15 @@ impl Repository {
         }
         let adjust = move |postgres: &Postgres, data: &Path| {
             let auto = data.join("postgresql.auto.conf");
-            let kept = syntax::without(&files::read(&auto)?.unwrap_or_default(), &COMMANDS);
+            let kept = syntax::without(&files::read_bytes(&auto)?.unwrap_or_default(), &COMMANDS);
             files::replace(&auto, &kept, postgres.owner())?;
             if portable.is_empty() {
                 return Ok(());
             }
             let base = data.join("postgresql.base.conf");
-            let text = files::read(&base)?.unwrap_or_default();
-            let text = format!(
-                "{text}\n# Restored from the former primary's configuration.\n{}",
-                syntax::lines(&portable)
-            );
+            let mut text = files::read_bytes(&base)?.unwrap_or_default();
+            text.extend(b"\n# Restored from the former primary's configuration.\n");
+            text.extend(syntax::lines(&portable).bytes());
             files::replace(&base, &text, postgres.owner())
         };
         loop {

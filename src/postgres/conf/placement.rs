@@ -6,7 +6,10 @@
 
 use super::syntax;
 use crate::{ConfFiles, PostgresError, files};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
 /// The files that are backed up. The first is never restored from its backup: Matriarch regenerates it.
@@ -21,8 +24,48 @@ const BASE: &str = FILES[1];
 /// The backup of what [`BASE`] includes from a separate `config_dir`, as the JSON of [`Included`].
 const INCLUDED: &str = "postgresql.includes.backup";
 
-/// The text of each file by its path in `config_dir`; `None` for a directory.
-type Included = BTreeMap<PathBuf, Option<String>>;
+/// The contents of each file by the [`key`] of its path in `config_dir`; `None` for a directory.
+type Included = BTreeMap<String, Option<Contents>>;
+
+/// A JSON string can hold only UTF-8.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Contents {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl Contents {
+    fn new(bytes: Vec<u8>) -> Self {
+        String::from_utf8(bytes).map_or_else(|invalid| Self::Bytes(invalid.into_bytes()), Self::Text)
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Text(text) => text.as_bytes(),
+            Self::Bytes(bytes) => bytes,
+        }
+    }
+}
+
+/// A relative path as a JSON key. If it is not UTF-8, the key is a slash and one character for each byte.
+fn key(path: &Path) -> String {
+    match path.to_str() {
+        Some(text) => text.to_owned(),
+        None => b"/"
+            .iter()
+            .chain(path.as_os_str().as_bytes())
+            .map(|byte| char::from(*byte))
+            .collect(),
+    }
+}
+
+fn path_of(key: &str) -> PathBuf {
+    match key.strip_prefix('/') {
+        Some(bytes) => OsString::from_vec(bytes.chars().flat_map(u8::try_from).collect()).into(),
+        None => key.into(),
+    }
+}
 
 const HBA: &str = "pg_hba.conf";
 /// The last pg_hba.conf with which a server started.
@@ -47,9 +90,9 @@ impl ConfFiles {
             let kept = data.join(format!("{name}.backup"));
             if !files::exists(&place) {
                 // postgresql.conf is regenerated; its backup must not be taken for the operator's file.
-                let lost = match files::read(&made)? {
+                let lost = match files::read_bytes(&made)? {
                     Some(text) => Some(text),
-                    None if name != "postgresql.conf" => files::read(&kept)?,
+                    None if name != "postgresql.conf" => files::read_bytes(&kept)?,
                     None => None,
                 };
                 if let Some(text) = lost {
@@ -64,14 +107,18 @@ impl ConfFiles {
         let setup = self.postgres.setup();
         let text = files::read(&setup.data_dir.join(INCLUDED))?;
         let all: Option<Included> = text.and_then(|text| serde_json::from_str(&text).ok());
-        for (path, text) in all.iter().flatten().filter(|(path, _)| stays_inside(path)) {
+        for (key, text) in all.iter().flatten() {
+            let path = path_of(key);
+            if !stays_inside(&path) {
+                continue;
+            }
             let place = setup.config_dir.join(path);
             let dir = place.parent().filter(|_| text.is_some()).unwrap_or(&place);
             if !files::exists(dir) {
                 files::make_private_dir(dir, self.postgres.owner())?;
             }
             if let Some(text) = text.as_ref().filter(|_| !files::exists(&place)) {
-                files::replace(&place, text, self.postgres.owner())?;
+                files::replace(&place, text.bytes(), self.postgres.owner())?;
             }
         }
         Ok(())
@@ -89,9 +136,9 @@ impl ConfFiles {
             let text = if path.is_dir() {
                 None
             } else {
-                Some(files::read(path).ok()??)
+                Some(Contents::new(files::read_bytes(path).ok()??))
             };
-            Some((inner.to_owned(), text))
+            Some((key(inner), text))
         };
         let all: Included = paths.iter().filter_map(entry).collect();
         let text = serde_json::to_string(&all).unwrap_or_default();
@@ -104,11 +151,11 @@ impl ConfFiles {
             self.back_up_included()?;
         }
         for name in FILES {
-            if let Some(text) = files::read(&self.postgres.setup().config_dir.join(name))? {
+            if let Some(text) = files::read_bytes(&self.postgres.setup().config_dir.join(name))? {
                 let kept = self.postgres.data_dir().join(format!("{name}.backup"));
                 if name != "postgresql.conf" {
                     files::replace_changed(&kept, &text, self.postgres.owner())?;
-                } else if files::read(&kept)?.as_ref() != Some(&text) {
+                } else if files::read_bytes(&kept)?.as_ref() != Some(&text) {
                     // It changes in every failover, and is never restored.
                     files::replace_without_sync(&kept, &text, self.postgres.owner())?;
                 }
@@ -120,7 +167,7 @@ impl ConfFiles {
     /// Saves a copy of the pg_hba.conf with which the server has just started. Call it only if the file is the operator's own.
     pub fn save_valid_hba(&self) -> Result<(), PostgresError> {
         let config = &self.postgres.setup().config_dir;
-        let Some(text) = files::read(&config.join(HBA))? else {
+        let Some(text) = files::read_bytes(&config.join(HBA))? else {
             return Ok(());
         };
         files::replace_changed(&config.join(LAST_VALID_HBA), &text, self.postgres.owner()).map(drop)

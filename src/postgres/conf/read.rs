@@ -70,7 +70,9 @@ impl ConfFiles {
     pub fn altered(&self) -> BTreeMap<String, String> {
         let text = files::read(&self.postgres.data_dir().join("postgresql.auto.conf"));
         let text = text.ok().flatten().unwrap_or_default();
-        syntax::values(&syntax::without(&text, &write::RECOVERY))
+        let mut altered = syntax::values(&text);
+        altered.retain(|name, _| !write::RECOVERY.contains(&name.as_str()));
+        altered
     }
 
     /// The recovery parameters that the restore of a backup has left.

@@ -2,6 +2,8 @@
 
 use crate::{PostgresError, files};
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// How deep PostgreSQL follows files that include each other.
@@ -12,18 +14,16 @@ pub(crate) struct Setting {
     pub(crate) file: PathBuf,
     /// The parameter, in lower case.
     pub(crate) name: String,
-    pub(crate) line: String,
+    /// The line as it is in the file, without its line break.
+    pub(crate) line: Vec<u8>,
 }
 
 impl Setting {
     /// The value, without its quotes and escapes.
     pub(crate) fn value(&self) -> String {
-        let Some((_, quoted)) = self
-            .line
-            .split_once('\'')
-            .filter(|(before, _)| !before.contains('#'))
-        else {
-            return parts(&self.line).1.to_owned();
+        let line = String::from_utf8_lossy(&self.line);
+        let Some((_, quoted)) = line.split_once('\'').filter(|(before, _)| !before.contains('#')) else {
+            return parts(&line).1.to_owned();
         };
         let mut value = String::new();
         let mut rest = quoted.chars().peekable();
@@ -55,22 +55,26 @@ pub(super) fn includes(file: &Path) -> Result<Vec<PathBuf>, PostgresError> {
 
 fn read(file: &Path, depth: usize, included: &mut Vec<PathBuf>) -> Result<Vec<Setting>, PostgresError> {
     let mut all = Vec::new();
-    for line in files::read(file)?
-        .filter(|_| depth <= DEPTH)
+    if depth > DEPTH {
+        return Ok(all);
+    }
+    for line in files::read_bytes(file)?
         .unwrap_or_default()
-        .lines()
+        .split(|byte| *byte == b'\n')
     {
-        let (name, word) = parts(line);
+        let text = String::from_utf8_lossy(line);
+        let (name, word) = parts(&text);
         let name = name.to_ascii_lowercase();
-        let named = || file.with_file_name(line.split('\'').nth(1).unwrap_or(word));
+        let quoted = line.split(|byte| *byte == b'\'').nth(1);
+        let named = || file.with_file_name(OsStr::from_bytes(quoted.unwrap_or(word.as_bytes())));
         let mut nested = Vec::new();
         match name.as_str() {
             "include" | "include_if_exists" => nested.push(named()),
             "include_dir" => {
-                let names = files::names(&named())?.unwrap_or_default();
+                let names = files::exact_names(&named())?.unwrap_or_default();
                 let names = names
                     .iter()
-                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'));
+                    .filter(|name| name.as_bytes().ends_with(b".conf") && !name.as_bytes().starts_with(b"."));
                 nested.extend(names.map(|name| named().join(name)));
                 included.push(named());
             }
@@ -130,12 +134,17 @@ pub(crate) fn values(text: &str) -> BTreeMap<String, String> {
 }
 
 /// Removes the lines that set one of `names`.
-pub(crate) fn without(text: &str, names: &[&str]) -> String {
-    let sets = |line: &str| {
-        let (name, _) = parts(line);
+pub(crate) fn without(file: &[u8], names: &[&str]) -> Vec<u8> {
+    without_parameters(file, |name| {
         names.iter().any(|unwanted| name.eq_ignore_ascii_case(unwanted))
-    };
-    text.split_inclusive('\n').filter(|line| !sets(line)).collect()
+    })
+}
+
+/// Removes the lines for whose parameter `is_unwanted` holds. The others keep their bytes.
+pub(crate) fn without_parameters(file: &[u8], is_unwanted: impl Fn(&str) -> bool) -> Vec<u8> {
+    let is_kept = |line: &&[u8]| !is_unwanted(parts(&String::from_utf8_lossy(line)).0);
+    let lines = file.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(is_kept).flatten().copied().collect()
 }
 
 /// The first word of the last value that the text gives to a parameter; included files are not read.
@@ -196,8 +205,8 @@ mod tests {
     fn removing() {
         let text = "# keep\nwork_mem = '1MB'\nPrimary_conninfo = 'x'\nprimary_conninfo='y'\nprimary_conninfo_x = 1\n";
         assert_eq!(
-            without(text, &["primary_conninfo"]),
-            "# keep\nwork_mem = '1MB'\nprimary_conninfo_x = 1\n"
+            without(text.as_bytes(), &["primary_conninfo"]),
+            b"# keep\nwork_mem = '1MB'\nprimary_conninfo_x = 1\n"
         );
     }
 

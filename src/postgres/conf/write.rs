@@ -71,18 +71,20 @@ impl ConfFiles {
         for (name, lines) in [("pg_hba.conf", &conf.hba), ("pg_ident.conf", &conf.ident)] {
             if let Some(lines) = lines {
                 let original = config.join(format!("{name}.orig"));
-                if let Some(text) = files::read(&config.join(name))?.filter(|text| !text.starts_with(HEAD))
+                if let Some(text) = files::read_bytes(&config.join(name))?
+                    && !text.starts_with(HEAD.as_bytes())
                     && !files::exists(&original)
                 {
                     files::replace(&original, &text, owner)?;
                 }
                 changed |=
-                    files::replace_changed(&config.join(name), &format!("{HEAD}{}", lines_of(lines)), owner)?;
+                    files::replace_changed(&config.join(name), format!("{HEAD}{}", lines_of(lines)), owner)?;
             }
         }
         let auto = setup.data_dir.join("postgresql.auto.conf");
-        if let Some(text) = files::read(&auto)? {
-            let mut kept = syntax::without(&text, &managed_parameters(conf, syntax::word(&text, COMMITS)));
+        if let Some(bytes) = files::read_bytes(&auto)? {
+            let text = String::from_utf8_lossy(&bytes);
+            let mut kept = syntax::without(&bytes, &managed_parameters(conf, syntax::word(&text, COMMITS)));
             let altered = syntax::values(&text);
             for (name, before) in conf
                 .refused
@@ -90,7 +92,7 @@ impl ConfFiles {
                 .filter(|(name, _)| altered.contains_key(*name))
             {
                 if let Some(before) = before {
-                    kept.push_str(&syntax::line(name, before));
+                    kept.extend(syntax::line(name, before).bytes());
                 }
             }
             changed |= files::replace_changed(&auto, &kept, owner)?;
@@ -102,11 +104,11 @@ impl ConfFiles {
     /// Appends the lines of `bootstrap.pg_hba` to the pg_hba.conf that initdb wrote.
     pub fn append_hba(&self, lines: &[String]) -> Result<(), PostgresError> {
         let path = self.postgres.setup().config_dir.join("pg_hba.conf");
-        let mut text = files::read(&path)?.unwrap_or_default();
-        if !text.is_empty() && !text.ends_with('\n') {
-            text.push('\n');
+        let mut text = files::read_bytes(&path)?.unwrap_or_default();
+        if !text.is_empty() && !text.ends_with(b"\n") {
+            text.push(b'\n');
         }
-        text.push_str(&lines_of(lines));
+        text.extend(lines_of(lines).bytes());
         files::replace_changed(&path, &text, self.postgres.owner()).map(|_| ())
     }
 

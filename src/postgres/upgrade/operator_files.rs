@@ -62,7 +62,11 @@ impl OperatorFiles {
             all.retain(|setting| {
                 !is_unknown_to(&setting.name, major) && !Self::is_for_one_server(&setting.name)
             });
-            let text: String = all.into_iter().map(|setting| setting.line + "\n").collect();
+            let text: Vec<u8> = all
+                .iter()
+                .flat_map(|setting| setting.line.iter().chain(b"\n"))
+                .copied()
+                .collect();
             files::replace_changed(&second.data_dir().join(name), &text, second.owner())?;
         }
         Ok(())
@@ -86,11 +90,8 @@ impl OperatorFiles {
                 self.carry(&from, &to, |_, _| true)?;
                 continue;
             }
-            let text = files::read(&from)?.unwrap_or_default();
-            let is_known = |line: &&str| {
-                !is_unknown_to(&syntax::parts(line).0.to_ascii_lowercase(), next.version().major)
-            };
-            let kept: String = text.split_inclusive('\n').filter(is_known).collect();
+            let is_unknown = |name: &str| is_unknown_to(&name.to_ascii_lowercase(), next.version().major);
+            let kept = syntax::without_parameters(&files::read_bytes(&from)?.unwrap_or_default(), is_unknown);
             files::replace_changed(&to, &kept, next.owner())?;
         }
         self.carry_others(
@@ -140,13 +141,14 @@ impl OperatorFiles {
 
     /// Carries what people have put into the data directory: certificates, keys, scripts, files that are included.
     fn carry_others(&self, to: &Path, takes: Choice) -> Result<(), PostgresError> {
-        for name in files::names(self.0.data_dir())?.unwrap_or_default() {
+        for entry in files::exact_names(self.0.data_dir())?.unwrap_or_default() {
+            let name = entry.to_string_lossy();
             let plain = name
                 .trim_end_matches(".matriarch-tmp")
                 .trim_end_matches(".backup");
             if !is_side_entry(&name) && !PRODUCED.split_whitespace().any(|produced| produced == plain) {
                 // One that PostgreSQL's user cannot read is of no use to the server, and must not keep it from starting.
-                if let Err(why) = self.carry(&self.0.data_dir().join(&name), &to.join(&name), takes) {
+                if let Err(why) = self.carry(&self.0.data_dir().join(&entry), &to.join(&entry), takes) {
                     tracing::warn!("could not copy {name} to the data directory of the other version: {why}");
                 }
             }
@@ -169,7 +171,7 @@ impl OperatorFiles {
             if !to.is_dir() {
                 files::make_private_dir(to, self.0.owner())?;
             }
-            for name in files::names(from)?.unwrap_or_default() {
+            for name in files::exact_names(from)?.unwrap_or_default() {
                 self.carry(&from.join(&name), &to.join(&name), takes)?;
             }
             files::sync_dir(to)?;

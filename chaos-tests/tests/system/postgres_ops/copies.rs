@@ -484,3 +484,71 @@ async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
     server.until("it runs", 20, |_| true).await;
     assert_eq!(server.number("SELECT count(*) FROM rows").await, 1000);
 }
+
+/// PostgreSQL does not require its configuration files, or their names, to be UTF-8.
+#[tokio::test]
+async fn the_operators_files_keep_their_bytes() {
+    use std::os::unix::ffi::OsStrExt;
+    const SETTING: &[u8] = b"# caf\xe9\nlog_line_prefix = 'b\xfccher '\n";
+    const RULES: &[u8] = b"# J\xfcrgen\nlocal all all trust\n";
+    let name = std::ffi::OsStr::from_bytes(b"caf\xe9.conf");
+    let site = Site::new();
+    let mut setup = site.setup(0);
+    setup.config_dir = site.path().join("etc");
+    let (data, config) = (setup.data_dir.clone(), setup.config_dir.clone());
+    let postgres = Postgres::new(setup).unwrap();
+    postgres.new_data().initdb(&[]).await.unwrap();
+    let mut conf = site.server(0).conf(None);
+    conf.hba = None;
+    postgres.conf().write(&conf).await.unwrap();
+    // Otherwise they are preferred to the backups.
+    for made_by_initdb in ["postgresql.conf", "pg_hba.conf"] {
+        std::fs::remove_file(data.join(made_by_initdb)).unwrap();
+    }
+    let base = [SETTING, b"include_dir 'conf.d'\n"].concat();
+    std::fs::create_dir(config.join("conf.d")).unwrap();
+    let included = config.join("conf.d").join(name);
+    std::fs::write(&included, SETTING).unwrap();
+    std::fs::write(data.join(name), SETTING).unwrap();
+    std::fs::write(config.join("postgresql.base.conf"), &base).unwrap();
+    std::fs::write(config.join("pg_hba.conf"), RULES).unwrap();
+    let auto = data.join("postgresql.auto.conf");
+    std::fs::write(&auto, [b"primary_conninfo = 'x'\n", SETTING].concat()).unwrap();
+    let assert_has = |path: &Path, expected: &[u8]| {
+        let found = std::fs::read(path).unwrap_or_default();
+        assert_eq!(
+            found.escape_ascii().to_string(),
+            expected.escape_ascii().to_string(),
+            "{}",
+            path.display()
+        );
+    };
+
+    postgres.conf().append_hba(&["# more".to_owned()]).unwrap();
+    let rules = [RULES, b"# more\n"].concat();
+    postgres.conf().save_valid_hba().unwrap();
+    postgres.conf().write(&conf).await.unwrap();
+    assert_has(&auto, SETTING);
+    assert_has(&config.join("pg_hba.conf.good"), &rules);
+
+    // A new standby has only the backups in the data directory.
+    std::fs::remove_dir_all(&config).unwrap();
+    conf.hba = Some(vec!["local all all trust".to_owned()]);
+    postgres.conf().write(&conf).await.unwrap();
+    assert_has(&config.join("postgresql.base.conf"), &base);
+    assert_has(&included, SETTING);
+    assert_has(&config.join("pg_hba.conf.orig"), &rules);
+
+    let target = site.server(1);
+    target.postgres.new_data().initdb(&[]).await.unwrap();
+    let files = matriarch_postgres::OperatorFiles(postgres);
+    files.lend(&target.postgres).unwrap();
+    assert_has(
+        &target.data_dir().join("postgresql.auto.conf"),
+        b"log_line_prefix = 'b\xfccher '\n",
+    );
+    files.hand_over(&target.postgres, false).unwrap();
+    assert_has(&target.data_dir().join("postgresql.auto.conf"), SETTING);
+    assert_has(&target.data_dir().join("postgresql.base.conf"), &base);
+    assert_has(&target.data_dir().join(name), SETTING);
+}
