@@ -8,7 +8,7 @@ use matriarch_core::node::{Check, CheckResult, Event};
 use matriarch_postgres::Session;
 use nix::net::if_::InterfaceFlags;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -42,10 +42,11 @@ pub(super) async fn run(check: Check, config: Arc<Config>, session: Option<Sessi
                 .await
                 .ok()
                 .flatten();
-            let mut before = device.and_then(written_sectors);
+            let counter = || completed_write_ms(&sysfs_dir(device?));
+            let mut before = counter();
             while before.is_some() {
                 tokio::time::sleep(DEVICE_INTERVAL).await;
-                let now = device.and_then(written_sectors);
+                let now = counter();
                 if std::mem::replace(&mut before, now) < now {
                     report(CheckResult::Queued).await;
                 }
@@ -64,12 +65,29 @@ fn device(dir: &Path) -> Option<u64> {
     dir.metadata().ok().map(|meta| meta.dev())
 }
 
-/// The number of sectors that a block device has written; `None` for a file system without one, such as NFS, Btrfs or ZFS.
-fn written_sectors(device: u64) -> Option<u64> {
-    let major = libc::major(device);
-    let minor = libc::minor(device);
-    let counters = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
-    counters.split_whitespace().nth(6)?.parse().ok()
+/// The directory of a block device in sysfs. It does not exist for a file system without one, such as NFS, Btrfs or ZFS.
+fn sysfs_dir(device: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device)).into()
+}
+
+/// A counter that grows only when the block device with this directory completes a write: the time that its writes have taken.
+///
+/// The counters of writes and sectors do not: on older kernels, device-mapper and md raise them when a write is submitted, also to a
+/// disk that hangs. An md array of such a kernel may not measure time at all, and is then judged by its disks.
+fn completed_write_ms(dir: &Path) -> Option<u64> {
+    let counters = std::fs::read_to_string(dir.join("stat")).ok()?;
+    let own: u64 = counters.split_whitespace().nth(7)?.parse().ok()?;
+    if own > 0 {
+        return Some(own);
+    }
+    // The disks of a partition are listed in its parent's directory.
+    let whole = if dir.join("partition").exists() {
+        dir.join("..")
+    } else {
+        dir.to_owned()
+    };
+    let disks = whole.join("slaves").read_dir().into_iter().flatten().flatten();
+    Some(disks.filter_map(|disk| completed_write_ms(&disk.path())).sum())
 }
 
 async fn attempt(check: Check, config: Arc<Config>, session: Option<Session>) -> CheckResult {
@@ -189,5 +207,41 @@ async fn transfer(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
         Err(_) => CheckResult::NoAnswer(format!(
             "PostgreSQL on {member} at {endpoint} accepts connections, but a large message got no complete response"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set_counters(dir: &Path, writes: u64, write_ms: u64, in_flight: u64) {
+        std::fs::create_dir_all(dir).unwrap();
+        let line = format!(
+            "9 0 72 3 {writes} 0 {} {write_ms} {in_flight} {writes} {writes}\n",
+            8 * writes
+        );
+        std::fs::write(dir.join("stat"), line).unwrap();
+    }
+
+    #[test]
+    fn only_completed_writes_are_progress() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let volume = sysfs.path().join("dm-0");
+        let array = sysfs.path().join("md0");
+        let disk = array.join("slaves/sda");
+        let counters = || [&volume, &array].map(|dir| completed_write_ms(dir).unwrap());
+        set_counters(&volume, 100, 50, 0);
+        set_counters(&array, 100, 0, 0);
+        set_counters(&disk, 100, 40, 0);
+        let before = counters();
+        set_counters(&volume, 130, 50, 30);
+        set_counters(&array, 130, 0, 0);
+        set_counters(&disk, 100, 40, 30);
+        assert_eq!(counters(), before, "writes were submitted to a disk that hangs");
+        set_counters(&volume, 130, 950, 29);
+        set_counters(&disk, 101, 940, 29);
+        let after = counters();
+        assert!(after[0] > before[0] && after[1] > before[1], "one has completed");
+        assert_eq!(completed_write_ms(&sysfs.path().join("nfs")), None);
     }
 }
