@@ -133,6 +133,7 @@ pub fn fork_sibling() -> io::Result<Fork> {
 }
 
 mod watchdog_calls {
+    nix::ioctl_read!(set_options, b'W', 4, libc::c_int);
     nix::ioctl_readwrite!(set_timeout, b'W', 6, libc::c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, libc::c_int);
 }
@@ -151,6 +152,15 @@ pub fn set_watchdog_timeout(device: BorrowedFd<'_>, seconds: u32) -> nix::Result
     // SAFETY: WDIOC_SETTIMEOUT reads and writes one int.
     unsafe { watchdog_calls::set_timeout(device.as_raw_fd(), &mut seconds) }?;
     u32::try_from(seconds).map_err(|_| Errno::EINVAL)
+}
+
+/// Stops the timer of a watchdog device. `EBUSY` means that it cannot be stopped (`nowayout`).
+pub fn stop_watchdog(device: BorrowedFd<'_>) -> nix::Result<()> {
+    /// `WDIOS_DISABLECARD`.
+    const DISABLE: libc::c_int = 1;
+    let mut options = DISABLE;
+    // SAFETY: WDIOC_SETOPTIONS reads one int.
+    unsafe { watchdog_calls::set_options(device.as_raw_fd(), &mut options) }.map(drop)
 }
 
 /// Ends this process at once: no destructor, no buffer.

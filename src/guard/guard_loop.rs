@@ -7,7 +7,7 @@ use super::messenger::{self, FenceNotifier};
 use super::page::Page;
 use super::process::say;
 use super::process_group::{ProcessGroup, ROUND_MS};
-use super::watchdog::Watchdog;
+use super::watchdog::{CANNOT_STOP, Watchdog};
 use super::wire::{Launch, Refusal, RequestKind, StateMessage};
 use matriarch_base::clock;
 use matriarch_base::helper::ControlSocket;
@@ -108,6 +108,11 @@ impl GuardLoop {
         loop {
             self.tick();
             if self.may_exit(clock::now()) {
+                if self.watchdog.has_unstoppable() {
+                    say(format_args!(
+                        "exiting; the watchdog cannot be stopped (nowayout), and will reset the machine"
+                    ));
+                }
                 self.socket.close();
                 return;
             }
@@ -127,6 +132,7 @@ impl GuardLoop {
             return;
         }
         self.set_timer();
+        self.watchdog.feed_unstoppable();
         self.update_watchdog(now);
         self.inspect(now);
         self.finish_launch();
@@ -320,6 +326,9 @@ impl GuardLoop {
                 }
                 Err(refusal) => Err(refusal),
             },
+            RequestKind::Quit if self.watchdog.has_unstoppable() => {
+                Err(Refusal::Failed(CANNOT_STOP.to_owned()))
+            }
             RequestKind::Quit => {
                 self.exiting = self.processes.idle() && self.lease.armed.is_none();
                 if self.exiting { Ok(0) } else { Err(Refusal::InUse) }
@@ -437,7 +446,7 @@ impl GuardLoop {
         if guarding || self.daemon.is_some() {
             self.last_needed_at = now;
         }
-        let alone = !guarding && self.daemon.is_none();
+        let alone = !guarding && self.daemon.is_none() && !self.watchdog.has_unstoppable();
         self.exiting
             || alone
                 && (released || now.since(self.last_needed_at) >= IDLE_EXIT_MS || !self.socket.is_linked())
@@ -485,6 +494,7 @@ impl GuardLoop {
             _ if self.processes.sweeping() => ROUND_MS,
             _ if self.fence_notifier.is_pending() => messenger::POLL_MS,
             _ if self.processes.postmaster.is_some() || self.lease.armed.is_some() => ACTIVE_INTERVAL_MS,
+            _ if self.watchdog.has_unstoppable() => ACTIVE_INTERVAL_MS,
             _ => IDLE_INTERVAL_MS,
         }
     }

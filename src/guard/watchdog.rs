@@ -9,6 +9,9 @@
 //! **Disarming.** The magic character `V` disarms the device. It is written only when no process of the data directory is
 //! left, or when the daemon has removed the deadline of a running postmaster, which is then a standby or belongs to a paused
 //! cluster.
+//!
+//! **`nowayout`.** The kernel ignores `V` for such a device, and closing it would reset the machine. So the guard asks the kernel to
+//! stop the timer first. If that is refused, it keeps the device open, and feeds it without regard to a lease until it is armed again.
 
 use super::process::say;
 use super::state::{WatchdogDriver, WatchdogFault, WatchdogOrder, WatchdogState};
@@ -20,16 +23,26 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use std::io::Write;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 
 /// The time between two writes to the device, in milliseconds.
 const FEED_EVERY_MS: u64 = 50;
 /// The time between two attempts to open an unusable device, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
+/// The timeouts that are tried for a device that cannot be stopped, in seconds. A long one leaves time to replace a killed guard.
+const SPARE_TIMEOUTS_S: [u32; 2] = [600, 60];
+/// Why the guard does not exit.
+pub(super) const CANNOT_STOP: &str = "the watchdog cannot be stopped (nowayout), so the guard keeps feeding it; the machine is reset if the guard is terminated";
+
 /// The guard's watchdog.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Watchdog {
+    /// Stops the timer of a device.
+    stop: fn(BorrowedFd<'_>) -> nix::Result<()>,
+    /// The devices that are not armed, but could not be stopped.
+    unstoppable: Vec<(PathBuf, OwnedFd)>,
     config: Option<WatchdogOrder>,
     open: Option<Open>,
     /// The latest deadline.
@@ -46,6 +59,20 @@ struct Open {
     fed_at: Moment,
     /// The duration of the lease for which the timeout was chosen.
     ttl_ms: u64,
+}
+
+impl Default for Watchdog {
+    fn default() -> Self {
+        Self {
+            stop: sys::stop_watchdog,
+            unstoppable: Vec::new(),
+            config: None,
+            open: None,
+            until: Moment(0),
+            fault: None,
+            tried_at: None,
+        }
+    }
 }
 
 impl Watchdog {
@@ -88,6 +115,18 @@ impl Watchdog {
         Some(format!("watchdog {}: {why}", config.device.display()))
     }
 
+    /// Whether the machine would be reset if this guard exited.
+    pub(super) fn has_unstoppable(&self) -> bool {
+        !self.unstoppable.is_empty()
+    }
+
+    /// Feeds the devices that could not be stopped. They guard no lease.
+    pub(super) fn feed_unstoppable(&self) {
+        for (_, device) in &self.unstoppable {
+            let _ = nix::unistd::write(device, b"1");
+        }
+    }
+
     /// Opens, feeds or disarms the device; must not be called during a fence. `settled` means that no process is left for
     /// which a deadline was set.
     pub(super) fn update(&mut self, now: Moment, deadline: Option<Moment>, settled: bool) {
@@ -110,8 +149,10 @@ impl Watchdog {
             return;
         }
         let Some(config) = &self.config else { return };
-        if let Ok(device) = open(config) {
-            let _ = nix::unistd::write(&device, b"V");
+        if let Ok(device) = open(config)
+            && !self.release(device)
+        {
+            say(format_args!("{CANNOT_STOP}"));
         }
     }
 
@@ -126,9 +167,15 @@ impl Watchdog {
             return;
         }
         self.tried_at = Some(now);
-        let opened = match self.open.take() {
-            Some(open) => Ok(open.device),
-            None => open(config).map_err(|errno| WatchdogFault::Open(errno as i32)),
+        let config = &config.clone();
+        // A device can be open only once.
+        let kept = self
+            .unstoppable
+            .extract_if(.., |(path, _)| *path == config.device)
+            .next();
+        let opened = match (self.open.take(), kept) {
+            (Some(Open { device, .. }), _) | (None, Some((_, device))) => Ok(device),
+            (None, None) => open(config).map_err(|errno| WatchdogFault::Open(errno as i32)),
         };
         let armed = opened.and_then(|device| match set_timeout(config, &device) {
             Ok(timeout_s) => Ok(Open {
@@ -139,7 +186,9 @@ impl Watchdog {
             }),
             Err(fault) => {
                 // Opening the device has started it.
-                let _ = nix::unistd::write(&device, b"V");
+                if !self.release(device) && self.fault != Some(fault) {
+                    say(format_args!("{CANNOT_STOP}"));
+                }
                 Err(fault)
             }
         });
@@ -183,11 +232,31 @@ impl Watchdog {
 
     fn disarm(&mut self) {
         if let Some(open) = self.open.take() {
-            let _ = nix::unistd::write(&open.device, b"V");
-            say(format_args!("the watchdog is disarmed"));
+            if self.release(open.device) {
+                say(format_args!("the watchdog is disarmed"));
+            } else {
+                say(format_args!("{CANNOT_STOP}"));
+            }
         }
         self.fault = None;
         self.tried_at = None;
+    }
+
+    /// Stops and closes the configured device. Returns false, and keeps it, if it cannot be stopped.
+    fn release(&mut self, device: OwnedFd) -> bool {
+        // Any other error means that the driver lacks this call, and has only the magic character.
+        if (self.stop)(device.as_fd()) != Err(Errno::EBUSY) {
+            let _ = nix::unistd::write(&device, b"V");
+            return true;
+        }
+        for timeout_s in SPARE_TIMEOUTS_S {
+            if sys::set_watchdog_timeout(device.as_fd(), timeout_s).is_ok() {
+                break;
+            }
+        }
+        let path = self.config.as_ref().map(|config| config.device.clone());
+        self.unstoppable.push((path.unwrap_or_default(), device));
+        false
     }
 }
 
@@ -232,7 +301,7 @@ mod tests {
     use std::fs::File;
     use std::io::Read;
     use std::os::unix::fs::OpenOptionsExt;
-    use std::path::{Path, PathBuf};
+    use std::path::Path;
 
     fn config(device: PathBuf, driver: WatchdogDriver) -> WatchdogOrder {
         WatchdogOrder {
@@ -404,5 +473,33 @@ mod tests {
             .unwrap();
         watchdog.update(Moment(1200), Some(Moment(3000)), false);
         assert_eq!(watchdog.state(), WatchdogState::Armed { timeout_s: 1 });
+    }
+
+    #[test]
+    fn a_watchdog_that_cannot_be_stopped_stays_open_and_is_fed() {
+        let mut device = WatchdogDevice::new();
+        let mut watchdog = Watchdog {
+            stop: |_| Err(Errno::EBUSY),
+            ..Watchdog::default()
+        };
+        watchdog.configure(Some(config(device.path(), WatchdogDriver::Testing)));
+        watchdog.update(Moment(1000), Some(Moment(3000)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
+        watchdog.update(Moment(1100), None, true);
+        watchdog.feed_unstoppable();
+        assert_eq!(device.read(), "1");
+        assert!(watchdog.has_unstoppable() && watchdog.refusal().is_some());
+
+        // The kernel would refuse to open it a second time.
+        std::fs::remove_file(device.path()).unwrap();
+        watchdog.update(Moment(9000), Some(Moment(11_000)), false);
+        assert_eq!(device.read(), "Ctimeout=1\n1");
+        watchdog.update(Moment(10_900), Some(Moment(11_000)), false);
+        watchdog.feed_unstoppable();
+        assert_eq!(device.read(), "", "it guards a lease again");
+
+        watchdog.configure(None);
+        watchdog.feed_unstoppable();
+        assert_eq!(device.read(), "1");
     }
 }
