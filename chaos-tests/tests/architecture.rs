@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 const MAIN_LAYERS: &str =
     "log renewal rest_client certificates vip notify proxy_control leader node api daemon cli";
 /// The same for the core.
-const CORE_LAYERS: &str = "backoff section cluster decide config procedure health guard postgres leader node";
+const CORE_LAYERS: &str =
+    "backoff text section cluster decide config procedure health guard postgres leader node";
 
 /// Folders that decide and touch nothing: what they may not mention.
 const PURE: [&str; 2] = ["src/core", "src/proxy/session"];

@@ -36,6 +36,12 @@ pub(super) struct Answer {
 }
 
 impl Answer {
+    /// The same answer for display: see [`escaped`](super::document::escaped).
+    pub(super) fn escaped(mut self) -> Self {
+        self.document = super::document::escaped(&self.document);
+        self
+    }
+
     /// Converts the document to its type; `what` names that in the error.
     pub(super) fn parse<T: DeserializeOwned>(&self, what: &'static str) -> Result<T, CliError> {
         T::deserialize(&self.document).map_err(|_| CliError::Answer {

@@ -1,6 +1,7 @@
 //! Access to JSON documents of other nodes: a missing value, or one of another type, reads as empty.
 
 use matriarch_core::cluster::Condition;
+use matriarch_core::text::one_line;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -22,6 +23,19 @@ pub(super) fn array<'a>(value: &'a Value, key: &str) -> &'a [Value] {
         .get(key)
         .and_then(Value::as_array)
         .map_or(&[], Vec::as_slice)
+}
+
+/// The document for display: each string in it is one line without control characters.
+pub(super) fn escaped(document: &Value) -> Value {
+    match document {
+        Value::String(text) => one_line(text).into(),
+        Value::Array(items) => items.iter().map(escaped).collect(),
+        Value::Object(entries) => entries
+            .iter()
+            .map(|(key, value)| (one_line(key), escaped(value)))
+            .collect(),
+        plain => plain.clone(),
+    }
 }
 
 /// The conditions of `/cluster`.

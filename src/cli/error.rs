@@ -85,6 +85,7 @@ pub(super) fn print_error(notes: &mut dyn Write, error: &CliError) {
         CliError::Unknown(why) => format!("Outcome unknown: {why}\n"),
         error => format!("Error: {error}\n"),
     };
+    let line = matriarch_core::text::lines(&line);
     let line = if journal::is_stderr() {
         journal::prefixed(tracing::Level::ERROR, &line)
     } else {

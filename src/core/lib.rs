@@ -24,3 +24,4 @@ pub mod node;
 pub mod postgres;
 pub mod procedure;
 mod section;
+pub mod text;

@@ -10,6 +10,9 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::Context;
 
+/// A longer message is cut; it may quote a whole request.
+const MAX_MESSAGE_BYTES: usize = 16 << 10;
+
 /// A log record.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
@@ -46,6 +49,7 @@ impl<S: Subscriber> tracing_subscriber::Layer<S> for Layer {
             fields: Vec::new(),
         };
         event.record(&mut record);
+        record.message = matriarch_core::text::shortened(record.message, MAX_MESSAGE_BYTES);
         if self.queue.try_send(Command::Record(Box::new(record))).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }

@@ -4,6 +4,7 @@ use super::layer::Record;
 use jiff::tz::TimeZone;
 use matriarch_base::clock;
 use matriarch_core::config::{Log, LogField, LogPiece};
+use matriarch_core::text::one_line;
 use serde_json::{Map, Value};
 use tracing::Level;
 
@@ -84,7 +85,7 @@ impl Style {
         for (key, value) in &self.log.static_fields {
             object.insert(key.clone(), value.clone());
         }
-        Value::Object(object).to_string()
+        one_line(&Value::Object(object).to_string())
     }
 
     fn text(&self, field: LogField, record: &Record) -> String {
@@ -94,7 +95,7 @@ impl Style {
             LogField::Milliseconds => (record.at_ms % 1000).to_string(),
             LogField::Level => name(record.level).to_owned(),
             LogField::LevelNumber => number(record.level).to_string(),
-            LogField::Message => message(record),
+            LogField::Message => one_line(&message(record)),
             LogField::Name => record.name.clone(),
             LogField::Module => record.name.rsplit('.').next().unwrap_or_default().to_owned(),
             LogField::Path => record.file.to_owned(),
@@ -121,14 +122,11 @@ fn keys(log: &Log) -> Vec<(String, LogField)> {
     log.keys.clone().unwrap_or_else(|| own().collect())
 }
 
-/// The message, followed by the fields. Further lines of the message are indented, so that none looks like another record.
+/// The message, followed by the fields.
 fn message(record: &Record) -> String {
     let mut text = record.message.clone();
     for (name, value) in &record.fields {
         text.push_str(&format!(" {name}={value}"));
-    }
-    if text.contains(['\n', '\r']) {
-        text = text.replace("\r\n", "\n").replace(['\n', '\r'], "\n  ");
     }
     text
 }
@@ -164,7 +162,7 @@ mod tests {
             file: "src/node/agent.rs",
             line: 42,
             thread: "main".to_owned(),
-            message: "it \"fell\"\nover".to_owned(),
+            message: "it \"fell\"\n\x1b\u{9b}over".to_owned(),
             fields: vec![("peer", "10.0.0.1:5".to_owned())],
         }
     }
@@ -188,7 +186,7 @@ mod tests {
     fn lines_in_pythons_format() {
         assert_eq!(
             rendered(Log::default()),
-            "2023-11-14 22:13:20,007 WARNING: it \"fell\"\n  over peer=10.0.0.1:5"
+            r#"2023-11-14 22:13:20,007 WARNING: it "fell"\n\u001b\u009bover peer=10.0.0.1:5"#
         );
         let format =
             "%(levelname)-8s|%(lineno)05d|%(msecs)03d|%(name).9s|%(filename)s|%(module)8s|%(levelno)s 100%%";
@@ -218,7 +216,7 @@ mod tests {
         };
         assert_eq!(
             rendered(json),
-            r#"{"asctime":"2023-11-14 22:13:20,007","severity":"WARNING","message":"it \"fell\"\nover","lineno":42,"peer":"10.0.0.1:5","app":"herd","shard":3}"#
+            r#"{"asctime":"2023-11-14 22:13:20,007","severity":"WARNING","message":"it \"fell\"\n\u001b\u009bover","lineno":42,"peer":"10.0.0.1:5","app":"herd","shard":3}"#
         );
     }
 }

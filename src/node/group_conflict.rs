@@ -15,7 +15,7 @@ pub(super) fn describe(conflict: &Conflict, config: &Config) -> String {
             with_data,
         } => {
             let hint = if *survivor == config.raft.self_addr {
-                let file = config.path.display();
+                let file = matriarch_core::text::shell_word(config.path.display());
                 format!(
                     "to continue with the data of {}, which may lack acknowledged commits, run \
                      `matriarch recover {file} --accept-data-loss` there",

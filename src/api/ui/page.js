@@ -45,6 +45,12 @@ function update(node, ...children) {
   });
 }
 
+// Escapes control characters and bidirectional overrides, which the name of a role or a database may contain.
+function visible(_, value) {
+  const escape = (special) => `\\u${special.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return typeof value === "string" ? value.replace(/(?!\n)[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu, escape) : value;
+}
+
 // Writes only what changed, so that nothing is read aloud again for nothing.
 function say(node, text) {
   if (node.textContent !== text) node.textContent = text;
@@ -616,7 +622,7 @@ function tellLink() {
 function listen() {
   const source = new EventSource(events);
   source.onmessage = (message) => {
-    show(JSON.parse(message.data));
+    show(JSON.parse(message.data, visible));
     tellLink();
   };
   // The browser tries again by itself, except after an answer that is no stream.

@@ -57,7 +57,8 @@ impl EditConfig {
         }
         if !self.quiet {
             let text = diff(&show(&before), &show(&after), console.style());
-            console.print(&text)?;
+            // YAML escapes what a terminal would act on.
+            console.print_raw(&text)?;
         }
         let from_input = [&self.apply, &self.replace]
             .into_iter()

@@ -48,14 +48,14 @@ impl Explain {
             console.print(&(crate::api::dumps(&answer.document) + "\n"))?;
             return Ok(CommandStatus::Success);
         }
-        let here = answer.parse("an explanation")?;
+        let here = answer.escaped().parse("an explanation")?;
         let holder = holder_view(&client, &here).await;
         let explanation = Explanation {
             here: &here,
             holder,
             style: console.style(),
         };
-        console.print(&explanation.text())?;
+        console.print_raw(&explanation.text())?;
         Ok(CommandStatus::Success)
     }
 }
@@ -71,7 +71,7 @@ async fn holder_view(
     }
     let url = &here.member(name.as_str())?.api_url;
     let parse = |document| {
-        serde_json::from_value(document)
+        serde_json::from_value(crate::cli::document::escaped(&document))
             .map_err(|_| RequestError::Unknown("response is not an explanation".to_owned()))
     };
     Some(client.get_from(url, "/explain").await.and_then(parse))

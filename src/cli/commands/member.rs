@@ -57,7 +57,8 @@ impl MemberCommand {
                 if format == Format::Pretty {
                     for name in &document.removed {
                         console.say(&format!(
-                            " Removed: {name} (`matriarch member add {name}` allows it to rejoin)"
+                            " Removed: {name} (`matriarch member add {}` allows it to rejoin)",
+                            matriarch_core::text::shell_word(name)
                         ))?;
                     }
                 }

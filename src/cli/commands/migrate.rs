@@ -48,7 +48,7 @@ impl Migrate {
         done.to_do.extend(super::migrate_vip::to_do(Path::new("/")));
         let report = report(&self.file, &done);
         match &self.output {
-            None => console.print(&format!("{}\n{}", commented(&report), done.text))?,
+            None => console.print_raw(&format!("{}\n{}", commented(&report), done.text))?,
             Some(output) => {
                 let reader = Reader::of(&self.file, done.data_dir.as_deref());
                 let next = write(output, &done.text, &reader)?;

@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use matriarch_base::clock;
 use matriarch_core::cluster::{MemberProgress, ResultCode, Revision};
 use matriarch_core::procedure::status::{ProcedureStatus, Procedures, RunState};
+use matriarch_core::text::one_line;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -203,7 +204,7 @@ async fn watch(
                     .members
                     .iter()
                     .filter(|_| is_informed)
-                    .map(|(name, progress)| (format!("  {name}"), step(progress.as_ref())));
+                    .map(|(name, progress)| (format!("  {name}"), one_line(&step(progress.as_ref()))));
                 for (subject, line) in [("Progress".to_owned(), status.description.clone())]
                     .into_iter()
                     .chain(members)
@@ -282,7 +283,7 @@ pub(super) fn show(status: &ProcedureStatus, console: &mut Console<'_>) -> Resul
             .map(|detail| format!(" ({detail})"));
         let line = step(known) + &detail.unwrap_or_default();
         if !line.is_empty() {
-            console.say(&format!("  {name}: {line}"))?;
+            console.say(&format!("  {name}: {}", one_line(&line)))?;
         }
     }
 
@@ -290,7 +291,9 @@ pub(super) fn show(status: &ProcedureStatus, console: &mut Console<'_>) -> Resul
         ("Waiting", status.waits_for.as_ref()),
         ("Last attempt", status.setback()),
     ] {
-        text.map_or(Ok(()), |text| console.say(&format!("  {label}: {text}")))?;
+        text.map_or(Ok(()), |text| {
+            console.say(&format!("  {label}: {}", one_line(text)))
+        })?;
     }
     Ok(())
 }
@@ -311,7 +314,7 @@ pub(super) fn conclude(
     };
     console.say(&format!("{word}: {}", status.description))?;
     if let Some(why) = status.setback() {
-        console.say(&format!("The last attempt did not complete: {why}"))?;
+        console.say(&format!("The last attempt did not complete: {}", one_line(why)))?;
     }
     if let Some(token) = &status.token {
         console.say(&format!(

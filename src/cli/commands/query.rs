@@ -101,7 +101,13 @@ impl Query {
         };
         match answer {
             Ok(rows) => {
-                console.print(&self.shown(&rows))?;
+                let text = self.shown(&rows);
+                // A program gets the exact values.
+                if self.format == Format::Tsv && !console.is_terminal {
+                    console.print_raw(&text)?;
+                } else {
+                    console.print(&text)?;
+                }
                 Ok(CommandStatus::Success)
             }
             Err(reason) => {

@@ -344,7 +344,7 @@ impl Session<'_, '_> {
                     vec![
                         local(found.at_us),
                         found.operation.clone(),
-                        found.objects.clone(),
+                        matriarch_core::text::one_line(&found.objects),
                         found.target.to_string(),
                     ]
                 };

@@ -3,12 +3,14 @@
 use crate::api::responses::ExplainDocument;
 use crate::cli::args::watch::WatchOptions;
 use crate::cli::client::Client;
+use crate::cli::document::escaped;
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
 use crate::cli::{Console, Target};
 use clap::Args;
 use matriarch_core::cluster::Severity;
 use matriarch_core::health::{Health, MemberHealth, SiteHealth, size};
+use matriarch_core::text::lines;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -41,15 +43,18 @@ impl Status {
                     Severity::Unknown,
                     format!("{}\n", json!({"status": "unknown", "error": why.to_string()})),
                 ),
-                Err(why) => (Severity::Unknown, format!("UNKNOWN: {why}\n")),
+                Err(why) => (
+                    Severity::Unknown,
+                    format!("UNKNOWN: {}\n", lines(&why.to_string())),
+                ),
             };
             let Some(period) = self.watching.period() else {
                 // A closed pipe must not turn the result into a success.
-                let _ = console.print(&output);
+                let _ = console.print_raw(&output);
                 return Ok(status.exit_code());
             };
             console.clear()?;
-            console.print(&output)?;
+            console.print_raw(&output)?;
             tokio::time::sleep(period).await;
         }
     }
@@ -64,7 +69,7 @@ impl Status {
         let address = target.resolve(console)?;
         let client = client.get_or_insert_with(|| Client::new(&address));
         let answer = client.get("/status").await?;
-        let parsed = |document: Value| Some((Health::deserialize(&document).ok()?, document));
+        let parsed = |document: Value| Some((Health::deserialize(escaped(&document)).ok()?, document));
         let first = parsed(answer.document).ok_or(CliError::Answer {
             url: answer.url,
             what: "a health report",

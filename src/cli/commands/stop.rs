@@ -103,7 +103,7 @@ async fn stop_postgres(config: &Config, console: &mut Console<'_>) -> Result<(),
     let failed = |why: &dyn std::fmt::Display| {
         refused!(
             "could not stop PostgreSQL: {why}. Hint: run `pg_ctl stop -D {}`",
-            section.data_dir.display()
+            matriarch_core::text::shell_word(section.data_dir.display())
         )
     };
     let options = GuardOptions {

@@ -12,6 +12,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use matriarch_core::procedure::status::{ProcedureStatus, RunState};
 use matriarch_core::procedure::upgrade::differences::is_accepted;
+use matriarch_core::text::one_line;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -246,7 +247,7 @@ fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result
         None => Ok(()),
         Some(_) if !tables.is_empty() => console.say(&format!(
             "Blocked: the rows of these tables may differ between the versions: {}. Hint: see docs/reference/upgrades.md#differences",
-            tables.join(", ")
+            one_line(&tables.join(", "))
         )),
         Some(upgrade) if upgrade.serving > upgrade.target => console.say("Ready: `matriarch upgrade rollback` returns to the old \
          version, `matriarch upgrade finish` ends the upgrade. Schema changes are blocked until the upgrade ends."),
@@ -340,7 +341,7 @@ async fn check(
     }
     for (word, list) in [("note", &notes), ("consent", &consents), ("error", &blocks)] {
         for (line, members) in list {
-            console.say(&format!("{word}: {}: {line}", members.join(", ")))?;
+            console.say(&format!("{word}: {}: {}", members.join(", "), one_line(line)))?;
         }
     }
     let lacks_consent = names
@@ -386,10 +387,14 @@ async fn compare(
     let reply = reply.map_err(|error| CliError::Refused(error.to_string()))?;
     let found: Value = serde_json::from_str(&reply.text).unwrap_or_default();
     if reply.status != 200 || found.get("differ").is_none() {
-        console.say(&format!("Failed: {}", reply.text))?;
+        console.say(&format!("Failed: {}", one_line(&reply.text)))?;
         return Ok(false);
     }
-    let differ: Vec<&str> = array(&found, "differ").iter().filter_map(Value::as_str).collect();
+    let differ: Vec<String> = array(&found, "differ")
+        .iter()
+        .filter_map(Value::as_str)
+        .map(one_line)
+        .collect();
     if differ.is_empty() {
         let tables = found.get("tables").map(ToString::to_string).unwrap_or_default();
         console.say(&format!(

@@ -4,6 +4,7 @@ use crate::cli::args::program_name::ProgramName;
 use crate::cli::error::{CliError, Style};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use matriarch_base::clock;
+use matriarch_core::text::lines;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use std::io::{self, BufRead, ErrorKind, Write};
 use std::path::Path;
@@ -27,8 +28,13 @@ pub(crate) struct Console<'a> {
 }
 
 impl Console<'_> {
-    /// Writes `text` as it is.
+    /// Writes lines, in which the characters that a terminal would act on are escaped.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
+        self.print_raw(&lines(text))
+    }
+
+    /// Writes `text` as it is: data for a program, or colored text whose values have been escaped.
+    pub(crate) fn print_raw(&mut self, text: &str) -> Result<(), CliError> {
         self.output
             .write_all(text.as_bytes())
             .and_then(|()| self.output.flush())
@@ -42,7 +48,7 @@ impl Console<'_> {
 
     /// Writes a line to standard error.
     pub(crate) fn note(&mut self, line: &str) {
-        let _ = writeln!(self.notes, "{line}");
+        let _ = writeln!(self.notes, "{}", lines(line));
     }
 
     /// Colours, if standard output is a terminal.
@@ -57,7 +63,7 @@ impl Console<'_> {
     /// Clears the screen of a terminal.
     pub(crate) fn clear(&mut self) -> Result<(), CliError> {
         if self.is_terminal {
-            self.print("\x1b[2J\x1b[H")
+            self.print_raw("\x1b[2J\x1b[H")
         } else {
             Ok(())
         }
@@ -125,7 +131,7 @@ impl Console<'_> {
         } else {
             ProgressDrawTarget::hidden()
         };
-        let bar = ProgressBar::with_draw_target(None, target).with_message(text.to_owned());
+        let bar = ProgressBar::with_draw_target(None, target).with_message(lines(text));
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
             bar.set_style(style);
         }
@@ -149,7 +155,7 @@ impl Spinner {
         } else if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
             self.0.set_style(style);
         }
-        self.0.set_message(text.to_owned());
+        self.0.set_message(lines(text));
     }
 
     /// Hides the spinner while `print` writes.

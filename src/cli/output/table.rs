@@ -1,6 +1,7 @@
 //! Text tables in patronictl's layout: the title is part of the border, and if a cell has several lines, rules separate
 //! all rows.
 
+use matriarch_core::text::{lines, one_line};
 use std::fmt::Write;
 
 /// A table of text.
@@ -17,6 +18,21 @@ pub(crate) struct Table {
 impl Table {
     /// The table with a final newline.
     pub(crate) fn render(&self) -> String {
+        // Before the widths are measured. A line break stays inside its cell.
+        let escaped = |row: &Vec<String>| row.iter().map(|cell| lines(cell)).collect();
+        Self {
+            title: self.title.as_deref().map(one_line),
+            columns: self
+                .columns
+                .iter()
+                .map(|(name, right)| (one_line(name), *right))
+                .collect(),
+            rows: self.rows.iter().map(escaped).collect(),
+        }
+        .lay_out()
+    }
+
+    fn lay_out(&self) -> String {
         let widths = self.widths();
         let rule = rule(&widths);
         let headings: Vec<&str> = self.columns.iter().map(|(name, _)| name.as_str()).collect();

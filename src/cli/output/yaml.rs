@@ -1,5 +1,6 @@
 //! YAML in one stable style that can be compared and grepped: sorted keys, two spaces, quotes only where needed.
 
+use matriarch_core::text::{is_special, one_line};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -81,9 +82,9 @@ fn sequence(text: &mut String, list: &[Value], indent: usize) {
 
 /// A string, quoted if either style requires it.
 fn scalar(text: &str) -> String {
-    if text.chars().any(|c| c.is_control()) {
+    if text.contains(is_special) {
         // A JSON string is a valid double-quoted YAML string.
-        Value::from(text).to_string()
+        one_line(&Value::from(text).to_string())
     } else if is_plain(text) {
         text.to_owned()
     } else {
@@ -154,6 +155,7 @@ mod tests {
             ("*", "'*'"),
             ("it's", "it's"),
             ("'tis", "'''tis'"),
+            ("a\u{202e}b\u{9b}", r#""a\u202eb\u009b""#),
             ("two\nlines", "\"two\\nlines\""),
         ] {
             assert_eq!(scalar(text), expected);

@@ -218,6 +218,14 @@ impl Condition {
         }
     }
 
+    /// A condition with the usual severity and hint, whose message quotes names that users have chosen. No part of it is taken for a hint.
+    pub fn quoting(code: Code, message: String) -> Self {
+        Self {
+            message,
+            ..Self::new(code, "")
+        }
+    }
+
     /// The member and the message.
     pub fn statement(&self) -> String {
         match &self.member {
@@ -247,6 +255,10 @@ impl Condition {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. Hint: {}", self.statement(), self.hint)
+        f.write_str(&crate::text::one_line(&format!(
+            "{}. Hint: {}",
+            self.statement(),
+            self.hint
+        )))
     }
 }

@@ -1,16 +1,17 @@
 //! The two general error types. Each tells its caller what to do next, so that no decision depends on a message.
 
 use super::request::{RequestResult, ResultCode};
+use crate::text::one_line;
 use serde::{Deserialize, Serialize};
 
-/// Why an operation failed.
+/// Why an operation failed. It is displayed as one line, because it may quote the names of objects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// The same attempt may succeed later.
-    #[error("{0}")]
+    #[error("{}", one_line(.0))]
     Transient(String),
     /// It fails again until an operator changes something.
-    #[error("{0}")]
+    #[error("{}", one_line(.0))]
     Permanent(String),
 }
 

@@ -1,5 +1,6 @@
 //! A problem in the configuration: where it is, and how to correct it.
 
+use crate::text::one_line;
 use std::fmt;
 
 /// An error or a warning about a file, a variable or the dynamic configuration.
@@ -22,9 +23,9 @@ impl fmt::Display for Problem {
             write!(f, ":{line}")?;
         }
         if !self.key.is_empty() {
-            write!(f, ": {}", self.key)?;
+            write!(f, ": {}", one_line(&self.key))?;
         }
-        write!(f, ": {}", self.message)
+        write!(f, ": {}", one_line(&self.message))
     }
 }
 

@@ -675,7 +675,8 @@ pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<Strin
     (!is_exempt && !view.state.members.values().any(has_room)).then(|| {
         format!(
             "the disk of {holder} is full of unarchived WAL, and no other standby is known to have free space. Hint: repair the \
-             archive, then add space on {holder} or run `matriarch failover --candidate {name}`"
+             archive, then add space on {holder} or run `matriarch failover --candidate {}`",
+ crate::text::shell_word(name)
         )
     })
 }

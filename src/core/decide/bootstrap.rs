@@ -13,6 +13,7 @@
 use super::rules::{Verdict, propose, wait};
 use super::view::View;
 use crate::cluster::{Act, BootstrapOffer, MemberName, Role, WalEnd};
+use crate::text::shell_word;
 use std::cmp::Reverse;
 
 /// How long to wait for the other members before the missing ones are reported or anything is decided.
@@ -169,7 +170,10 @@ fn await_consent(restorer: &MemberName, candidates: &[Candidate<'_>]) -> Option<
     } else {
         ("hold", "their")
     };
-    let words: String = holders.iter().map(|name| format!(" --without {name}")).collect();
+    let words: String = holders
+        .iter()
+        .map(|name| format!(" --without {}", shell_word(name)))
+        .collect();
     wait(format!(
         "{restorer} would restore a backup (bootstrap.method), but {} {verb} data. Hint: `matriarch bootstrap{words}` proceeds \
          and replaces {them} data with the restored data",
@@ -290,7 +294,10 @@ fn missing(view: &View<'_>) -> Vec<Missing> {
 
 fn await_missing(missing: &[Missing]) -> Option<Verdict> {
     let shown: Vec<&str> = missing.iter().map(Missing::shown).collect();
-    let words: String = shown.iter().map(|one| format!(" --without {one}")).collect();
+    let words: String = shown
+        .iter()
+        .map(|one| format!(" --without {}", shell_word(one)))
+        .collect();
     let (them, may) = match shown.len() {
         0 => return None,
         1 => ("it", "which may hold data"),

@@ -146,12 +146,12 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
     }
     if let Some(server) = server(leader).filter(|server| !server.weak_commits.is_empty()) {
         let places = list(&server.weak_commits);
-        add(
+        found.push(Condition::quoting(
             Code::WeakSynchronousCommit,
             format!(
                 "a failover can lose acknowledged commits, because synchronous_commit is set for {places}"
             ),
-        );
+        ));
     }
 }
 

@@ -200,7 +200,7 @@ pub(super) fn check_defects(evidence: &Evidence<'_>, report: &Report, found: &mu
             Defect::CannotServe => Condition::new(Code::CannotServe, text),
             Defect::MissingLibrary => Condition::new(Code::LibraryMissing, text),
             Defect::UnusableDatabase => {
-                Condition::new(Code::DatabaseUnusable, text).critical_if(evidence.is_leader(report))
+                Condition::quoting(Code::DatabaseUnusable, text).critical_if(evidence.is_leader(report))
             }
         });
     }

@@ -3,6 +3,7 @@
 use super::durability::LAG;
 use super::{Evidence, running, server, size};
 use crate::cluster::{ClusterRole, Code, Report};
+use crate::text::shell_word;
 
 /// A standby leader that gets no WAL or no answer from its upstream for this long does not follow, ms.
 const STALLED_MS: u64 = 8_000;
@@ -38,8 +39,8 @@ pub(super) fn upstream_problem(evidence: &Evidence<'_>, leader: &Report) -> Opti
             "the standby leader is not streaming from the upstream cluster. Hint: check the upstream \
              cluster, and the PostgreSQL log of the standby leader; if the WAL or the slot that it needs \
              is gone, `matriarch reinit {} {}` rebuilds this cluster",
-            facts.scope,
-            leader.member()
+            shell_word(&facts.scope),
+            shell_word(leader.member())
         ));
     }
     if let Some(server) = server(leader).filter(|server| server.upstream_stalled_ms >= STALLED_MS) {

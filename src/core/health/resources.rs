@@ -62,7 +62,7 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             let first = if evidence.facts.state.primacy.is_standby() {
                 "decrease it in the upstream cluster".to_owned()
             } else {
-                format!("run `matriarch restart {primary}`")
+                format!("run `matriarch restart {}`", crate::text::shell_word(primary))
             };
             format!(". Hint: {limit} was decreased, so first {first}")
         });
@@ -101,10 +101,10 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             "collation {collation} sorts differently than on the primary, so this member is not \
              promoted automatically"
         );
-        found.push(Condition::new(Code::CollationMismatch, text));
+        found.push(Condition::quoting(Code::CollationMismatch, text));
     }
     let changed = all.and_then(|all| all.collations.as_ref()?.changed_version.as_ref());
-    found.extend(changed.map(|text| Condition::new(Code::CollationVersionChanged, text)));
+    found.extend(changed.map(|text| Condition::quoting(Code::CollationVersionChanged, text.clone())));
     if let Some(server) = server(report) {
         check_server(server, evidence.is_leader(report), found);
     }

@@ -14,6 +14,7 @@ use super::operation::Operation;
 use crate::cluster::{ClusterRole, MemberName, Rebuild, RewindSource, WalEnd};
 use crate::config;
 use crate::decide::duty::{Duty, Process};
+use crate::text::shell_word;
 
 const RESTORE_COMMAND: &str = "restore_command";
 
@@ -61,7 +62,11 @@ impl Core {
                  identifier {}, expected {expected}. Hint: after an upgrade or rollback of the upstream \
                  cluster, `matriarch reinit {} {}` rebuilds all members from it; otherwise correct \
                  standby_cluster.host",
-                remote.endpoint, remote.major, remote.system_id, observed.config.scope, observed.config.name
+                remote.endpoint,
+                remote.major,
+                remote.system_id,
+                shell_word(&observed.config.scope),
+                shell_word(&observed.config.name)
             ));
         }
         let (why, is_unacknowledged) = self
@@ -86,7 +91,8 @@ impl Core {
             "this standby cluster has diverged and receives no WAL: {why}. It may have the only copy of \
              commits that {whose}. Hint: save the rows that you need; then `matriarch reinit {} {}` \
              rebuilds it from the upstream cluster",
-            observed.config.scope, observed.config.name
+            shell_word(&observed.config.scope),
+            shell_word(&observed.config.name)
         ))
     }
 
