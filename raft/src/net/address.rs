@@ -65,11 +65,11 @@ pub enum PartnerError {
     Handshake(String),
 }
 
-/// Connects and authenticates to a partner as a node without a store does. This changes nothing there.
+/// Connects and authenticates to a partner as a node without a store does, and returns its name. This changes nothing there.
 ///
 /// # Errors
 /// See [`PartnerError`].
-pub async fn check_partner(settings: &Settings, addr: &str) -> Result<(), PartnerError> {
+pub async fn check_partner(settings: &Settings, addr: &str) -> Result<String, PartnerError> {
     let connected = timeout(DEADLINE, matriarch_resolver::connect_to(addr)).await;
     let tcp = connected
         .unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
@@ -81,7 +81,7 @@ pub async fn check_partner(settings: &Settings, addr: &str) -> Result<(), Partne
     let credentials = Arc::new(credentials.map_err(|why| PartnerError::Handshake(why.to_string()))?);
     let call = auth::call(&credentials, Identity::default(), tcp, 0, Lane::Survey, addr);
     match timeout(HANDSHAKE, call).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok((_, greeting))) => Ok(greeting.name),
         // A node closes the connection of a caller that it does not accept.
         Ok(Err(refusal)) if refusal.is_routine() => Err(PartnerError::Handshake(
             "it has closed the connection. Hint: its log has the reason; check that scope, raft.password and raft.cafile are the same \

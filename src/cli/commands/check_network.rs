@@ -3,9 +3,11 @@
 use super::check::Findings;
 use crate::cli::block_on;
 use crate::daemon::raft_settings;
+use crate::node::ledger::Ledger;
 use crate::rest_client::socket_names;
 use futures_util::future::join_all;
 use matriarch_core::cluster::Settings;
+use matriarch_core::cluster::name_conflict;
 use matriarch_core::config::{self, Config};
 use matriarch_postgres::{MEMBERS, Postgres};
 use matriarch_raft::{PartnerError, check_partner, listen_addresses};
@@ -197,10 +199,28 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
     if has_remote_partner {
         findings.warnings.extend(other_port(config));
     }
+    let names = outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok());
+    if let Some(why) = name_conflict(
+        config.name.as_str(),
+        names.map(|(name, _)| name.as_str()),
+        &config.bootstrap.settings,
+    ) {
+        let is_member =
+            is_running || Ledger::open(&config.raft.data_dir).is_ok_and(|(_, ledger)| !ledger.is_newcomer());
+        if is_member {
+            findings.warnings.push(format!(
+                "name: {why}. Hint: remove this member, and add it under a different name"
+            ));
+        } else {
+            findings
+                .errors
+                .push(format!("name: {why}. Hint: choose a different name"));
+        }
+    }
     for (partner, outcome) in outcomes {
         let key = "raft.partner_addrs";
         match outcome {
-            Ok(filtered) => findings.warnings.extend(filtered.iter().map(|port| {
+            Ok((_, filtered)) => findings.warnings.extend(filtered.iter().map(|port| {
                 format!("{key}: {partner} responds, but port {port} of that machine does not. Hint: open it in the firewall")
             })),
             Err(why @ PartnerError::NotRunning) => findings.notes.push(format!("{key}: {partner} {why}")),
@@ -239,11 +259,15 @@ fn source_for(host: &str) -> Option<IpAddr> {
     })
 }
 
-/// Authenticates to a partner, and returns which of the ports that this node uses at its own peer address are filtered there.
-async fn contact<'a>(config: &Config, partner: &'a str) -> (&'a str, Result<Vec<u16>, PartnerError>) {
-    if let Err(why) = check_partner(&raft_settings(config, false, false), partner).await {
-        return (partner, Err(why));
-    }
+/// Authenticates to a partner, and returns its name, and which of the ports that this node uses at its own peer address are filtered there.
+async fn contact<'a>(
+    config: &Config,
+    partner: &'a str,
+) -> (&'a str, Result<(String, Vec<u16>), PartnerError>) {
+    let name = match check_partner(&raft_settings(config, false, false), partner).await {
+        Ok(name) => name,
+        Err(why) => return (partner, Err(why)),
+    };
     let server = config
         .postgresql
         .as_ref()
@@ -264,7 +288,7 @@ async fn contact<'a>(config: &Config, partner: &'a str) -> (&'a str, Result<Vec<
     });
     (
         partner,
-        Ok(join_all(attempts).await.into_iter().flatten().collect()),
+        Ok((name, join_all(attempts).await.into_iter().flatten().collect())),
     )
 }
 

@@ -32,6 +32,7 @@ pub mod self_test;
 pub mod settings;
 pub(crate) mod settings_table;
 pub mod site_token;
+mod slot_names;
 pub mod state;
 pub mod survivor;
 pub mod switchover;
@@ -87,6 +88,7 @@ pub use settings::{
     StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;
+pub use slot_names::{ARCHIVE_SLOT, is_reserved_slot, name_conflict, slot_name};
 pub use state::State;
 pub use switchover::{IMPAIRED_RULE, ScheduledTime, Switchover, SwitchoverUnderWay};
 pub use sync::{Quorum, Sync, waits_for_standbys};

@@ -15,9 +15,8 @@ pub(super) fn register(view: &View<'_>) -> Option<Verdict> {
             && !view.state.is_removed(&info.name)
             && !view.state.is_retired(info.raft_id)
             && view.state.member(&info.name).is_none_or(|m| m.info != *info)
-            // Its name differs from a member's in case only: registration would be refused, and its node reports the
-            // error and exits.
-            && view.state.namesake(&info.name).is_none()
+            // Its node reports the error and exits.
+            && view.state.name_conflict(&info.name, view.settings).is_none()
             && !exchanges_data(view, received)
     })?;
     let info = received.report.info.clone();

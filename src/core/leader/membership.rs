@@ -11,6 +11,7 @@
 use crate::cluster::{Act, Member, MemberName, Refusal, RequestResult, ResultCode, State, refusal};
 use crate::decide::sites::check_layout;
 use crate::leader::Decision;
+use crate::text::shell_word;
 use std::collections::BTreeMap;
 
 /// The voters before and after a removal. Each id has whether the voter responds and has nearly the whole log.
@@ -130,7 +131,10 @@ pub fn remove(
             "cannot remove {name}: it is the only standby that can be promoted. Hint: use --force to remove it anyway"
         ));
     }
-    let text = format!("{name} was removed. Hint: `matriarch member add {name}` allows it to join again");
+    let text = format!(
+        "{name} was removed. Hint: `matriarch member add {}` allows it to join again",
+        shell_word(&name)
+    );
     dismiss(format!("an operator requested the removal of {name}"), text)
 }
 
@@ -158,6 +162,10 @@ fn last_copy(state: &State, leaving: &Member) -> bool {
 /// Admits a member again, or keeps one that is still being removed: it may be the only one that has all data.
 pub fn add(state: &State, member: &str) -> Decision {
     let name = MemberName::from(member);
+    let settings = crate::config::settings(&state.config).unwrap_or_default();
+    if let Some(why) = state.name_conflict(&name, &settings) {
+        return Decision::Answer(refusal!("cannot add {name}: {why}. Hint: choose a different name").into());
+    }
     if !state.is_removed(&name) {
         if state.member(&name).is_some() {
             return unchanged(format!("{name} is already a member"));
@@ -194,7 +202,8 @@ pub fn refusal(state: &State, name: &str, id: u64, in_raft: impl Fn(u64) -> bool
     let is_removed_node = id == 0 || id == old || state.is_retired(id);
     (is_removed_node && !leaving).then(|| {
         format!(
-            "{name} was removed from the cluster. Hint: to let it join again, run `matriarch member add {name}` on a current member"
+            "{name} was removed from the cluster. Hint: to let it join again, run `matriarch member add {}` on a current member",
+ shell_word(&name)
         )
     })
 }

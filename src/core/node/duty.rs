@@ -152,11 +152,12 @@ impl Core {
                  unique name in the node file"
             )));
         }
-        let other = state.namesake(me).filter(|_| state.member(me).is_none());
-        if let Some(other) = other {
+        // In an older state, this node may be no member yet.
+        if self.caught_up
+            && let Some(why) = state.name_conflict(me, &observed.settings)
+        {
             return Err(Unfit::Misplaced(format!(
-                "cannot start: PostgreSQL cannot distinguish the name '{me}' from that of member \
-                 '{other}'. Hint: set a different name in the node file"
+                "cannot join the cluster: {why}. Hint: set a different name in the node file"
             )));
         }
         let is_adopted_primary =

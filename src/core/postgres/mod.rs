@@ -3,5 +3,6 @@
 mod data;
 mod server;
 
+pub use crate::cluster::slot_name;
 pub use data::{ClusterHistory, Control, DataDir, Remaining, RestoreGate, Tablespace, WalOnDisk};
-pub use server::{InForce, Probe, ProbedSlot, Proof, ServerStatus, Upstream, slot_name};
+pub use server::{InForce, Probe, ProbedSlot, Proof, ServerStatus, Upstream};

@@ -169,23 +169,10 @@ pub struct Upstream {
     pub alias: Option<String>,
 }
 
-/// The name of the replication slot for a member.
-pub fn slot_name(member: &str) -> String {
-    let mut name = String::new();
-    for c in member.chars().flat_map(char::to_lowercase) {
-        match c {
-            'a'..='z' | '0'..='9' | '_' => name.push(c),
-            '-' | '.' => name.push('_'),
-            other => name += &format!("u{:04}", u32::from(other)),
-        }
-    }
-    name.truncate(63);
-    name
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::slot_name;
 
     #[test]
     fn connection_attempts_are_throttled_while_the_server_is_not_ready() {

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The physical replication slot that retains the WAL which may not be archived yet.
-const SLOT: &str = "matriarch_archive";
+const SLOT: &str = matriarch_core::cluster::ARCHIVE_SLOT;
 /// While this is a directory in archive_status, the archiver is on hold: it sorts before every other entry and belongs to no
 /// file, so the archiver tries to remove it as an orphan, fails, and tries again later.
 pub(crate) const HOLD: &str = "00000000.history.ready";

@@ -19,6 +19,7 @@ use certificates::{authority, issue_certificate};
 use clap::Args;
 use ipnet::IpNet;
 use matriarch_core::cluster::{Failure, RecoveryTarget};
+use matriarch_core::cluster::{Settings, name_conflict};
 use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
@@ -308,7 +309,12 @@ impl Init {
                 "{} has the same name or address as the node in the --from file",
                 member.name
             )),
-            Some(template) => Ok(Some(template.derive(&member.name, &member.host)?)),
+            Some(template) => {
+                match name_conflict(&member.name, [template.name.as_str()], &Settings::default()) {
+                    Some(why) => Err(refused!("{why}. Hint: choose a different name")),
+                    None => Ok(Some(template.derive(&member.name, &member.host)?)),
+                }
+            }
             None if known.is_empty() => Ok(Some(self.node_file(member, &wanted, &secrets))),
             None => Err(refused!(
                 "a new node needs the cluster's current settings and passwords. Hint: copy {HOME}/node.yml from a member, and \
@@ -683,6 +689,11 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
                 other.name, other.host
             ));
         }
+        let names = known.iter().chain(&found).map(|other| other.name.as_str());
+        let is_new = known.iter().all(|other| other.name != name);
+        if is_new && let Some(why) = name_conflict(&name, names, &Settings::default()) {
+            return refused(format!("{why}. Hint: choose a different name"));
+        }
         let is_ipv6 = |host: &str| host.parse::<IpAddr>().ok().map(|ip| ip.is_ipv6());
         let mut others = known
             .iter()
@@ -880,6 +891,8 @@ mod tests {
             ("a=x' a=y", "invalid host"),
             ("../a=x", "invalid node name"),
             ("a=x a=y", "two nodes"),
+            ("db-1=x db.1=y", "db_1, which is that of db-1"),
+            ("matriarch-archive=x", "is reserved"),
             ("10.0.0.1 fd00::2", "either IPv4 or IPv6"),
         ] {
             assert!(
