@@ -28,20 +28,40 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::{Mutex, MutexGuard};
 
-/// Maximum size of a body; no configuration comes near it.
+/// A body up to this size is received before it is refused, so that its sender gets the response instead of a reset connection.
 const MAX_BODY_BYTES: usize = 1 << 20;
+/// A larger body, and every change of the configuration, waits for its turn: together they could occupy all threads that renew leases.
+const SMALL_BODY_BYTES: usize = 4 << 10;
+/// How long a request waits for its turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where requests are executed. It is empty until the node has started; the API is available before.
 #[derive(Clone, Default)]
-pub struct Operator(Arc<OnceLock<(ClusterRequests, NodeRequests)>>);
+pub struct Operator(Arc<OnceLock<(ClusterRequests, NodeRequests)>>, Arc<Mutex<()>>);
 
 impl Operator {
     /// Enables the execution of requests.
     pub fn open(&self, cluster: ClusterRequests, node: NodeRequests) {
         let _ = self.0.set((cluster, node));
+    }
+
+    /// Waits until no other expensive request is being executed.
+    async fn turn(&self) -> Result<MutexGuard<'_, ()>, Reply> {
+        tokio::time::timeout(TURN_TIMEOUT, self.1.lock())
+            .await
+            .map_err(|_| {
+                Reply::done(
+                    refusal!(
+                        Unavailable,
+                        "too many concurrent requests; nothing was changed. Hint: try again"
+                    )
+                    .into(),
+                )
+            })
     }
 
     /// The newest revision that this node knows to be agreed.
@@ -446,8 +466,8 @@ impl Verb {
     ) -> (HeaderMap, Reply) {
         let (head, body) = request.into_parts();
         let command = format!("{} {}", head.method, head.uri.path());
-        let body = match self.body(&head, body).await {
-            Ok(body) => body,
+        let (body, _turn) = match self.body(operator, &head, body).await {
+            Ok(read) => read,
             Err(refusal) => {
                 tracing::warn!("{command} from {client}: {}", refusal.status);
                 return (HeaderMap::new(), refusal);
@@ -520,30 +540,45 @@ impl Verb {
         }
     }
 
-    async fn body(&self, head: &Parts, body: Body) -> Result<Object, Reply> {
+    /// Reads the body. An expensive request also gets its turn.
+    async fn body<'a>(
+        &self,
+        operator: &'a Operator,
+        head: &Parts,
+        body: Body,
+    ) -> Result<(Object, Option<MutexGuard<'a, ()>>), Reply> {
         let optional = match self.body_rule {
-            BodyRule::Nothing => return Ok(Object::new()),
+            BodyRule::Nothing => return Ok((Object::new(), None)),
             BodyRule::Id => {
                 let id = super::route::id(head.uri.path());
-                return Ok(Object::from_iter([("id".to_owned(), id.into())]));
+                return Ok((Object::from_iter([("id".to_owned(), id.into())]), None));
             }
             BodyRule::Optional => true,
             BodyRule::Required => false,
         };
         let Some(length) = head.headers.get(header::CONTENT_LENGTH) else {
             return if optional {
-                Ok(Object::new())
+                Ok((Object::new(), None))
             } else {
                 Err(Reply::error(StatusCode::LENGTH_REQUIRED, "Length Required"))
             };
         };
         let length = length.to_str().ok().and_then(|text| text.parse::<usize>().ok());
-        if length.is_some_and(|length| length > MAX_BODY_BYTES) {
-            return Err(Reply::error(StatusCode::PAYLOAD_TOO_LARGE, "Payload Too Large"));
+        let too_large = |why: config::Invalid| Reply::message(StatusCode::PAYLOAD_TOO_LARGE, &why.0);
+        if let Some(length) = length.filter(|length| *length > MAX_BODY_BYTES) {
+            config::check_request_length(length).map_err(too_large)?;
         }
         let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
         let bytes = read.ok().and_then(Result::ok).ok_or_else(bad_request)?;
-        object(&bytes, optional).ok_or_else(bad_request)
+        config::check_request_length(bytes.len()).map_err(too_large)?;
+        let is_expensive = self.segment == "config" || bytes.len() > SMALL_BODY_BYTES;
+        let turn = if is_expensive {
+            Some(operator.turn().await?)
+        } else {
+            None
+        };
+        config::check_request_size(&bytes).map_err(too_large)?;
+        Ok((object(&bytes, optional).ok_or_else(bad_request)?, turn))
     }
 }
 

@@ -2,9 +2,13 @@
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use matriarch_core::cluster::RequestResult;
+use matriarch_core::text::shortened;
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 use std::io::{self, Write};
+
+/// A longer refusal is cut; it may quote a whole request.
+const MAX_REFUSAL_BYTES: usize = 8 << 10;
 
 /// The kind of body of a [`Reply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +76,10 @@ impl Reply {
     pub fn done(done: RequestResult) -> Self {
         if done.json {
             Self::json(status_of(&done), spaced(done.text))
-        } else {
+        } else if status_of(&done).is_success() {
             Self::message(status_of(&done), &done.text)
+        } else {
+            Self::message(status_of(&done), &shortened(done.text, MAX_REFUSAL_BYTES))
         }
     }
 

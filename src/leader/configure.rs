@@ -2,7 +2,7 @@
 
 use matriarch_core::cluster::{
     Act, MemberName, Moment, Refusal, RequestResult, ResultCode, Settings, SiteRequest, SiteToken, State,
-    refusal,
+    is_reserved_slot, name_conflict, refusal,
 };
 use matriarch_core::config;
 use matriarch_core::decide::view::View;
@@ -10,6 +10,10 @@ use matriarch_core::leader::Decision;
 use matriarch_core::procedure::overlap::{Activity, admit};
 use matriarch_core::procedure::site_switch::{self, Permit};
 use matriarch_core::procedure::upgrade;
+use matriarch_core::text::shortened;
+
+/// How much of a change is described in its Raft entry and in the history.
+const MAX_REASON_BYTES: usize = 2_048;
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
@@ -34,12 +38,16 @@ pub(super) fn configure(
     if if_match.is_some_and(|meant| !config::is_meant(meant, &state.config)) {
         return Err(refusal!(Conflict, "{CONFIG_CHANGED}"));
     }
+    // The member that has forwarded it may run a release with other limits.
+    config::check_request_size(change.as_bytes()).map_err(|why| refusal!(Invalid, "{why}"))?;
     let Some((text, settings)) = amend(change, whole, state)? else {
         return Ok(Decision::Answer(RequestResult::json(
             ResultCode::Done,
             state.config.clone(),
         )));
     };
+    config::check_growth(&state.config, &text)
+        .map_err(|why| refusal!(Unsuitable, "{why}. Hint: remove keys that are no longer needed"))?;
     let act = Act::Configure {
         config: text.clone(),
         ttl_ms: settings.ttl_ms,
@@ -48,7 +56,7 @@ pub(super) fn configure(
     let verb = if whole { "replaced" } else { "changed" };
     let reason = format!(
         "an operator {verb} the dynamic configuration ({})",
-        config::difference(&state.config, &text)
+        shortened(config::difference(&state.config, &text), MAX_REASON_BYTES)
     );
     let response = RequestResult::json(ResultCode::Done, text);
     let old = config::settings(&state.config).unwrap_or_default();
@@ -64,6 +72,7 @@ pub(super) fn configure(
             "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. Hint: keep the key, or use `matriarch backup resume`"
         ));
     }
+    check_slots(state, &old, &settings)?;
     matriarch_core::decide::sites::check_settings(state, &old, &settings)?;
     config::check_delays(state, delayed, &old, &settings)?;
     upgrade::check_settings(state, &old, &settings)?;
@@ -79,6 +88,27 @@ pub(super) fn configure(
         _ => {}
     }
     Ok(Decision::Propose(Box::new(act), "configure", reason, response))
+}
+
+/// Refuses a new permanent slot that has the name of another kind of slot.
+fn check_slots(state: &State, old: &Settings, new: &Settings) -> Result<(), Refusal> {
+    let mut added = new.slots.keys().filter(|name| !old.slots.contains_key(*name));
+    if let Some(name) = added.find(|name| is_reserved_slot(name)) {
+        return Err(refusal!(
+            Unsuitable,
+            "slots.{name}: this name is reserved for Matriarch. Hint: choose a different name"
+        ));
+    }
+    for member in state.members.keys() {
+        let conflict = |settings| name_conflict(member.as_str(), [], settings);
+        if let (None, Some(why)) = (conflict(old), conflict(new)) {
+            return Err(refusal!(
+                Unsuitable,
+                "{why}. Hint: choose a different name for that slot"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Lets the cluster write to the repository from which it was created.
@@ -289,5 +319,57 @@ mod tests {
             );
             assert!(allowed || matches!(decision, Err(refusal) if refusal.status == ResultCode::Conflict));
         }
+    }
+
+    #[test]
+    fn the_configuration_cannot_grow_beyond_the_limits_but_a_larger_one_can_shrink() {
+        let list = |key: &str, count| serde_json::json!({ key: { "list": vec![0; count] } }).to_string();
+        let refusal = |config: &str, change: &str| {
+            let state = State {
+                config: config.to_owned(),
+                ..State::default()
+            };
+            let decision = configure(change, false, None, &state, &[], 0);
+            decision.err().map(|refusal| refusal.message).unwrap_or_default()
+        };
+        for (change, limit) in [
+            (list("app", 500_000), "bytes, and the limit is 262144"),
+            (list("app", 5_000), "values, and the limit is 5000"),
+            (list(&"k".repeat(600), 1), "and the limit is 512"),
+            (
+                format!(r#"{{"app":{{"a":{}{}}}}}"#, "[".repeat(40), "]".repeat(40)),
+                "and the limit is 32",
+            ),
+        ] {
+            assert!(refusal("{}", &change).ends_with(limit), "{limit}");
+        }
+        assert_eq!(refusal("{}", &list("app", 3_000)), "");
+        assert!(refusal(&list("app", 3_000), &list("other", 3_000)).contains("would have 6005 values"));
+        let large = list("app", 6_000);
+        assert!(refusal(&large, &list("other", 1)).contains("would have"));
+        for change in [r#"{"pause":true}"#, r#"{"app":null}"#, &list("app", 10)] {
+            assert_eq!(refusal(&large, change), "", "{change}");
+        }
+    }
+
+    #[test]
+    fn a_permanent_slot_cannot_take_the_name_of_another_kind_of_slot() {
+        let mut state = State {
+            config: "{}".to_owned(),
+            ..State::default()
+        };
+        let member = matriarch_core::cluster::Member {
+            info: matriarch_core::cluster::MemberInfo::default(),
+            fitness: matriarch_core::cluster::Fitness::Fit,
+        };
+        state.members.insert("db-1".into(), member);
+        let is_accepted = |change| configure(change, false, None, &state, &[], 0).is_ok();
+        assert!(is_accepted(r#"{"slots":{"db_1":{"type":"physical"}}}"#));
+        assert!(!is_accepted(
+            r#"{"slots":{"db_1":{"database":"a","plugin":"b"}}}"#
+        ));
+        assert!(!is_accepted(
+            r#"{"slots":{"matriarch_archive":{"type":"physical"}}}"#
+        ));
     }
 }

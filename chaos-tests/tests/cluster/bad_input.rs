@@ -1,7 +1,7 @@
 //! Invalid or malicious input is refused with a clear message, and changes nothing.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::node::matriarch_binary;
+use matriarch_chaos::node::{Node, matriarch, matriarch_binary};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain, processes, writer};
 use std::io::{ErrorKind, Read, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -138,6 +138,123 @@ async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
     assert!(!cluster.nodes[0].log().contains("accepting writes"));
     plain::stop(&other);
     cluster.await_primary(STARTUP_S, |_| true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_with_the_slot_of_another_member_is_refused_until_it_is_changed() {
+    let mut cluster = TestCluster::new(3, Options::default());
+    let rename = |node: &Node, from: &str, to: &str| {
+        let text = std::fs::read_to_string(node.file()).unwrap();
+        std::fs::write(
+            node.file(),
+            text.replace(&format!("name: {from}\n"), &format!("name: {to}\n")),
+        )
+        .unwrap();
+    };
+    rename(&cluster.nodes[1], "node2", "db-1");
+    rename(&cluster.nodes[2], "node3", "db.1");
+    cluster.nodes[0].start();
+    cluster.nodes[1].start();
+    cluster
+        .until("two members", STARTUP_S, async || {
+            cluster.nodes[..2]
+                .iter()
+                .any(|node| node.log().contains("db-1 at "))
+        })
+        .await;
+    let conflict = "the replication slot of db.1 would be named db_1, which is that of db-1";
+    let (code, output) = matriarch(&["check", cluster.nodes[2].file().to_str().unwrap()]).await;
+    assert!(
+        code == 1 && output.contains(&format!("error: name: {conflict}")),
+        "{output}"
+    );
+    cluster.nodes[2].start();
+    assert_refusal(&mut cluster, 2, conflict).await;
+
+    rename(&cluster.nodes[2], "db.1", "node3");
+    cluster.nodes[2].start();
+    let primary = cluster.await_primary(STARTUP_S, |_| true).await;
+    for standby in cluster.others(primary) {
+        cluster
+            .until("a stream", STARTUP_S, async || {
+                cluster.nodes[standby].rest.is_streaming().await
+            })
+            .await;
+    }
+    let (code, output) = cluster.nodes[0].try_command("member add DB_1").await;
+    assert!(code == 1 && output.contains("which is that of db-1"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn odd_names_stay_text_and_large_requests_are_refused() {
+    const ROLE: &str = "x\x1b[2J\nOK: forged\u{9b}\u{202e}. Hint: run rm";
+    const SHOWN: &str = r"x\u001b[2J\nOK: forged\u009b\u202e. Hint: run rm (off)";
+    let options = Options {
+        synchronous_mode: Some("quorum"),
+        ..Options::default()
+    };
+    let cluster = TestCluster::start(3, options).await;
+    let primary = cluster.await_primary(20, |_| true).await;
+    let node = &cluster.nodes[primary];
+    cluster
+        .sql(&format!(
+            "CREATE ROLE \"{ROLE}\"; ALTER ROLE \"{ROLE}\" SET synchronous_commit = off"
+        ))
+        .await;
+    let is_reported = async || {
+        let conditions = node.rest.conditions().await.unwrap_or_default();
+        conditions
+            .iter()
+            .any(|condition| condition.message.contains("OK: forged"))
+    };
+    cluster.until("the role is reported", 60, is_reported).await;
+    for command in ["status", "list", "explain"] {
+        let (_, output) = node.try_command(command).await;
+        assert!(
+            output.contains(SHOWN) && !output.contains('\x1b'),
+            "{command}: {output:?}"
+        );
+    }
+    let (_, json) = node.try_command("status --json").await;
+    let document: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let mut messages = document["conditions"].as_array().unwrap().iter();
+    assert!(
+        messages.any(|it| it["message"].as_str().unwrap().contains(ROLE)),
+        "{json}"
+    );
+
+    let started = node.postgres.sql("SELECT pg_postmaster_start_time()").await;
+    let mut requests = tokio::task::JoinSet::new();
+    for (method, zeros) in [("PATCH", 500_000), ("PUT", 100_000)].repeat(10) {
+        let rest = node.rest.clone();
+        let body = format!("{{\"ttl\":[{}0]}}", "0,".repeat(zeros));
+        requests.spawn(async move { rest.request(method, "/config", &body).await });
+    }
+    for (status, text) in requests.join_all().await {
+        assert!(
+            status == 413 && text.contains("and the limit is"),
+            "{status} {text}"
+        );
+    }
+    let keys: serde_json::Map<_, _> = (0..500).map(|n| (format!("{n}{ROLE}"), 0.into())).collect();
+    let (status, text) = node
+        .rest
+        .request("PATCH", "/config", &serde_json::Value::Object(keys).to_string())
+        .await;
+    assert!(
+        status >= 400 && text.len() < 9_000,
+        "{status}, {} bytes",
+        text.len()
+    );
+    assert_eq!(
+        node.postgres.sql("SELECT pg_postmaster_start_time()").await,
+        started
+    );
+    let log = node.log();
+    assert!(
+        !log.contains(['\x1b', '\u{9b}', '\u{202e}']) && !log.contains("\n  OK: forged"),
+        "{log:?}"
+    );
 }
 
 /// What a scanner or a misdirected client sends.

@@ -66,10 +66,7 @@ fn merge(config: &mut Object, change: &Object) -> bool {
     let mut differs = false;
     for (name, value) in change {
         match (config.get_mut(name), value) {
-            (old, Value::Null) => {
-                differs |= old.is_some_and(|old| !old.is_null());
-                config.shift_remove(name);
-            }
+            (old, Value::Null) => differs |= old.is_some_and(|old| !old.is_null()),
             (Some(Value::Object(old)), Value::Object(new)) => differs |= merge(old, new),
             (Some(old), new) if !new.is_object() && comparable(old) == comparable(new) => {}
             _ => {
@@ -78,6 +75,7 @@ fn merge(config: &mut Object, change: &Object) -> bool {
             }
         }
     }
+    config.retain(|name, _| change.get(name) != Some(&Value::Null));
     differs
 }
 

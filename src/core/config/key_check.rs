@@ -7,6 +7,9 @@ use super::reader::Reader;
 use super::settings::DCS;
 use super::value::{Node, Value};
 
+/// After this many warnings, further unknown keys get none.
+const MAX_HINTS: usize = 100;
+
 /// Checks every key below `path`; if empty, in the whole file.
 pub(crate) fn survey(reader: &mut Reader, path: &str) {
     let node = if path.is_empty() {
@@ -24,7 +27,7 @@ fn section(reader: &mut Reader, node: &Node, path: &str) {
         let full = keys::join(path, name);
         if let Some(key) = keys::find(&full) {
             known(reader, child, &full, key);
-        } else if !name.is_empty() && !keys::children(&full).is_empty() {
+        } else if !name.is_empty() && keys::starting_with(&format!("{full}.")).next().is_some() {
             match &child.value {
                 Value::Map(_) => section(reader, child, &full),
                 Value::Null => {}
@@ -102,6 +105,16 @@ fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
         let why = "Patroni does not read it at the top level either. Hint: move it to bootstrap.dcs";
         return reader.warn(name, format!("has no effect: {why}"));
     }
+    // Searching for hints is expensive, and no one reads that many.
+    if reader.warnings.len() >= MAX_HINTS {
+        if !(path == DCS && matches!(node.value, Value::Map(_))) {
+            reader.mistyped.push(node.place.problem(
+                full.strip_prefix("bootstrap.dcs.").unwrap_or(&full),
+                "is an unknown key and has no effect",
+            ));
+        }
+        return;
+    }
     let known = keys::children(path);
     let near = nearest(name, known.iter().copied());
     let home = other_section(name).filter(|_| near.is_none());
@@ -124,6 +137,7 @@ fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let tolerance = if name.len() < 8 { 2 } else { 3 };
     known
+        .filter(|candidate| candidate.len().abs_diff(name.len()) <= tolerance)
         .map(|candidate| (strsim::damerau_levenshtein(name, candidate), candidate))
         .filter(|(distance, candidate)| *distance <= tolerance && *distance < candidate.len())
         .min()
@@ -155,7 +169,7 @@ fn shortened<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
 /// The section in which a key of this name is used, if there is exactly one.
 fn other_section(name: &str) -> Option<String> {
     let suffix = format!(".{name}");
-    let used = keys::all().filter(|(_, key)| key.support == Support::Used);
+    let used = keys::starting_with("").filter(|(_, key)| key.support == Support::Used);
     let mut homes = used.filter_map(|(path, _)| path.strip_suffix(&suffix).map(str::to_owned));
     homes.next().filter(|_| homes.next().is_none())
 }

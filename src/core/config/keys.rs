@@ -15,6 +15,7 @@ use super::raft::RaftConfig;
 use super::restapi::{Ctl, RestApi};
 use super::watchdog::Watchdog;
 use crate::cluster::{PostgresSettings, Settings};
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// Default port of the REST API.
@@ -283,8 +284,24 @@ enum Match {
 
 /// The row for a path.
 pub(crate) fn find(path: &str) -> Option<&'static Key> {
-    let names: Vec<&str> = path.split('.').collect();
-    KEYS.iter().find(|key| matches(key.path, &names) == Match::Whole)
+    BY_PATH.get(path).copied()
+}
+
+/// The first row for each path. Every value of a configuration is looked up, several times.
+static BY_PATH: LazyLock<BTreeMap<String, &'static Key>> = LazyLock::new(|| {
+    let mut rows = BTreeMap::new();
+    for (path, key) in all() {
+        rows.entry(path).or_insert(key);
+    }
+    rows
+});
+
+/// The paths that begin with this text, with their rows.
+pub(crate) fn starting_with(start: &str) -> impl Iterator<Item = (&'static str, &'static Key)> {
+    let later = BY_PATH
+        .range(start.to_owned()..)
+        .map(|(path, key)| (path.as_str(), *key));
+    later.take_while(move |(path, _)| path.starts_with(start))
 }
 
 /// The type of the key at a path.

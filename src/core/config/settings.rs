@@ -16,7 +16,7 @@ use crate::cluster::{
 };
 use crate::decide::lease::ttl_floor_ms;
 use crate::section::section_reader;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 /// The path of the dynamic configuration in the table of keys.
@@ -45,10 +45,10 @@ pub fn settings(json_text: &str) -> Result<Settings, Vec<Problem>> {
 /// A sentence for each unknown key of `new` that looks like a typing error and is not in `old`.
 pub fn mistyped(old: &str, new: &str) -> Vec<String> {
     let found = |text: &str| surveyed(text).map_or_else(|_| Vec::new(), |reader| reader.mistyped);
-    let before = found(old);
+    let before: BTreeSet<String> = found(old).into_iter().map(|problem| problem.key).collect();
     let fresh = found(new)
         .into_iter()
-        .filter(|problem| before.iter().all(|known| known.key != problem.key));
+        .filter(|problem| !before.contains(&problem.key));
     fresh.map(|problem| problem.to_string()).collect()
 }
 
