@@ -11,6 +11,7 @@
 //! - `testbed`: three nodes around a switch, each with a disk and a control group; this program runs in the clients' namespace.
 //! - `fault`: names; `inject_*` inject one and return its evidence; an `UndoStep` undoes it.
 //! - `load*`: the clients. Their operations are in `history`, with times of the boot-time clock.
+//! - `tenant`: an unprivileged role that does odd things meanwhile.
 //! - `production`: TLS, proxy, virtual IP, archive, subscriber, second site, operator; and the audit of every copy.
 //! - `verdict`, `losses`, `serial`, `registers`: the oracle, pure functions of the history, the final state and the faults.
 //!
@@ -56,6 +57,7 @@ pub mod schedule;
 pub mod serial;
 pub mod session;
 pub mod soak;
+mod tenant;
 pub mod testbed;
 pub mod upgrade;
 pub mod verdict;

@@ -10,6 +10,7 @@ use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
 use crate::chaos::soak::{self, Soak};
+use crate::chaos::tenant::Tenant;
 use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
@@ -162,9 +163,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         entries = soak::schedule(plan.seed, length_ms, &kinds);
     }
     testbed.start().await?;
-    if let Some(production) = &mut testbed.production {
-        production.start(&testbed.cluster).await?;
-    }
+    let mut tenant = start_surroundings(testbed, plan).await?;
     let false_alarms = watch::lasting_conditions(&testbed.cluster, Duration::from_secs(HEALTH_S)).await;
     let load = Load::start(&testbed.cluster).await?;
     let watch = Watch::start(&testbed.cluster);
@@ -210,6 +209,9 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         health.as_ref().map_err(|why| why.to_string().len())
     ));
     let flows = load.await_commits(MIN_WRITES, 20).await;
+    if let Some(tenant) = &mut tenant {
+        tenant.stop().await;
+    }
     let mut history = load.stop().await;
     let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
     let started = injector.started;
@@ -236,6 +238,9 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         stopped
             .check(production, &testbed.cluster, &history, plan.mode, &mut verdict)
             .await;
+    }
+    if let Some(tenant) = tenant {
+        tenant.check(&testbed.cluster, &mut verdict).await;
     }
     verdict
         .counts
@@ -289,6 +294,29 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         verdict,
         undo_messages,
     })
+}
+
+/// Starts the rest of the production profile, and meanwhile the tenant.
+async fn start_surroundings(testbed: &mut Testbed, plan: &Plan) -> Result<Option<Tenant>, Error> {
+    let tls = testbed
+        .production
+        .as_ref()
+        .map(|production| production.tls.clone());
+    let production = async {
+        match &mut testbed.production {
+            Some(production) => production.start(&testbed.cluster).await,
+            None => Ok(()),
+        }
+    };
+    let tenant = async {
+        // An upgrade refuses the tenant's databases, and forbids its DDL.
+        if plan.upgrade.is_some() {
+            return Ok(None);
+        }
+        Tenant::start(&testbed.cluster, tls, plan.seed).await.map(Some)
+    };
+    let (tenant, ()) = tokio::try_join!(Box::pin(tenant), Box::pin(production))?;
+    Ok(tenant)
 }
 
 /// Reads the final state, checks it, and compares the nodes.
