@@ -25,7 +25,7 @@ impl fmt::Display for Problem {
         if !self.key.is_empty() {
             write!(f, ": {}", one_line(&self.key))?;
         }
-        write!(f, ": {}", one_line(&self.message))
+        write!(f, ": {}", self.message)
     }
 }
 
