@@ -18,9 +18,32 @@ use crate::wire::stored::SnapshotHead;
 pub(crate) struct StateMachine {
     // Never contended: openraft uses the machine from one task, but requires `Sync`.
     machine: Mutex<Box<dyn Machine>>,
-    store: Arc<dyn Log>,
+    snapshots: Arc<Snapshots>,
     last: Option<LogId>,
     membership: StoredMembership,
+}
+
+/// The stored snapshots. The store takes the last one written for the newest, but openraft builds one in a task of its own, which
+/// the installation of a later one can overtake.
+struct Snapshots {
+    store: Arc<dyn Log>,
+    /// The last entry of the newest one; locked while one is written.
+    newest: Mutex<Option<LogId>>,
+}
+
+impl Snapshots {
+    /// Stores a snapshot, unless a later one is stored: the log before that one may be purged.
+    async fn save(self: Arc<Self>, snapshot: Snapshot) -> io::Result<Snapshot> {
+        blocking(move || {
+            let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+            if snapshot.meta.last_log_id >= *newest {
+                save_snapshot(self.store.as_ref(), &snapshot.meta, &snapshot.snapshot)?;
+                *newest = snapshot.meta.last_log_id;
+            }
+            Ok(snapshot)
+        })
+        .await
+    }
 }
 
 fn halted(halt: Halt) -> io::Error {
@@ -33,7 +56,10 @@ impl StateMachine {
         let saved = load_snapshot(store.as_ref())?;
         let mut this = StateMachine {
             machine: Mutex::new(machine),
-            store,
+            snapshots: Arc::new(Snapshots {
+                store,
+                newest: Mutex::new(saved.as_ref().and_then(|snapshot| snapshot.meta.last_log_id)),
+            }),
             last: None,
             membership: StoredMembership::default(),
         };
@@ -113,7 +139,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// A snapshot in memory, not yet on disk.
 pub(crate) struct Builder {
-    store: Arc<dyn Log>,
+    snapshots: Arc<Snapshots>,
     snapshot: Snapshot,
 }
 
@@ -121,13 +147,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let store = self.store.clone();
-        let snapshot = self.snapshot.clone();
-        blocking(move || {
-            save_snapshot(store.as_ref(), &snapshot.meta, &snapshot.snapshot)?;
-            Ok(snapshot)
-        })
-        .await
+        self.snapshots.clone().save(self.snapshot.clone()).await
     }
 }
 
@@ -172,7 +192,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let bytes = self.with(|machine| machine.snapshot());
         Builder {
-            store: self.store.clone(),
+            snapshots: self.snapshots.clone(),
             snapshot: Snapshot {
                 meta: self.meta(),
                 snapshot: bytes,
@@ -181,21 +201,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> Result<(), io::Error> {
-        let store = self.store.clone();
         let saved = Snapshot {
             meta: meta.clone(),
             snapshot,
         };
-        let saved = blocking(move || {
-            save_snapshot(store.as_ref(), &saved.meta, &saved.snapshot)?;
-            Ok(saved)
-        })
-        .await?;
+        let saved = self.snapshots.clone().save(saved).await?;
         self.replace(&saved.meta, &saved.snapshot)
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let store = self.store.clone();
+        let store = self.snapshots.store.clone();
         blocking(move || load_snapshot(store.as_ref())).await
     }
 }
