@@ -5,11 +5,12 @@
 //! ```
 //!
 //! bincode stores neither field names nor an end mark, so a value could be decoded as a wrong type. Kind, version,
-//! checksum and the check for trailing bytes turn that into an error. A new field needs a new version of the struct
-//! with a `From`; enum variants are only appended.
+//! checksum and the check for trailing bytes turn that into an error. Enum variants are only appended. A new field needs a
+//! new version of the struct; the former struct stays, and [`Sealed::from_earlier`] converts it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::cmp::Ordering;
 
 /// Size limit of a value in bytes, regardless of its length prefix.
 pub(crate) const VALUE_LIMIT: usize = 80 << 20;
@@ -23,6 +24,14 @@ pub(crate) trait Sealed: Serialize + DeserializeOwned {
     const KIND: u8;
     /// The version that this program writes.
     const VERSION: u8 = 1;
+
+    /// Reads the payload of a lower version: [`decode`] it as the struct of that version, and convert that. `golden.rs` fails unless this
+    /// accepts every version that was recorded.
+    fn from_earlier(version: u8, _payload: &[u8]) -> Result<Self, EnvelopeError> {
+        Err(EnvelopeError::Damaged(format!(
+            "no release has written its version, {version}"
+        )))
+    }
 }
 
 /// The error of decoding an envelope.
@@ -33,14 +42,9 @@ pub(crate) enum EnvelopeError {
     #[error("a Raft record or message has type {found}, expected {expected}")]
     Kind { found: u8, expected: u8 },
     #[error(
-        "format version {found} was written by a newer release and is not supported (this release reads version {known})"
+        "format version {found} was written by a newer release and is not supported (this release reads versions up to {known})"
     )]
     Version { found: u8, known: u8 },
-    #[error(
-        "format version {found} was written by a pre-release build and is not supported (this release reads version \
-         {known}). Hint: move raft.data_dir away on every node, start the nodes, and run `matriarch bootstrap`"
-    )]
-    Obsolete { found: u8, known: u8 },
 }
 
 impl From<EnvelopeError> for std::io::Error {
@@ -84,22 +88,22 @@ pub(crate) fn open<T: Sealed>(bytes: &[u8]) -> Result<T, EnvelopeError> {
             expected: T::KIND,
         });
     }
-    if *version < T::VERSION {
-        return Err(EnvelopeError::Obsolete {
+    match version.cmp(&T::VERSION) {
+        Ordering::Less => T::from_earlier(*version, payload),
+        Ordering::Equal => decode(payload),
+        Ordering::Greater => Err(EnvelopeError::Version {
             found: *version,
             known: T::VERSION,
-        });
+        }),
     }
-    if *version != T::VERSION {
-        return Err(EnvelopeError::Version {
-            found: *version,
-            known: T::VERSION,
-        });
-    }
+}
+
+/// Decodes a whole payload.
+pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, EnvelopeError> {
     let (value, used) = bincode::serde::decode_from_slice(payload, config())
         .map_err(|e| EnvelopeError::Damaged(format!("could not decode it: {e}")))?;
     if used != payload.len() {
-        return Err(damaged("it has trailing bytes"));
+        return Err(EnvelopeError::Damaged("it has trailing bytes".to_owned()));
     }
     Ok(value)
 }

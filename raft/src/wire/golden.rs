@@ -2,26 +2,41 @@
 //! `MATRIARCH_RECORD=1` appends the new ones.
 
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 
 use crate::status::Conflict;
 use crate::types::{Entry, GroupIdentity, Membership, SnapshotMeta};
-use crate::wire::envelope::{EnvelopeError, Sealed, open, seal};
+use crate::wire::envelope::{EnvelopeError, Sealed, decode, open, seal};
 use crate::wire::message::*;
 use crate::wire::stored::*;
+
+fn unhex(text: &str) -> Vec<u8> {
+    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    (0..text.len()).step_by(2).map(byte).collect()
+}
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// The golden text under construction.
+const RECORDED: &str = include_str!("golden.txt");
+
+/// The golden text under construction, and the recorded bytes of earlier versions that were converted.
 #[derive(Default)]
-struct Text(String);
+struct Text(String, BTreeSet<&'static str>);
 
 impl Text {
     fn add<T: Sealed + PartialEq + std::fmt::Debug>(&mut self, value: T) {
         let bytes = seal(&value).unwrap();
         assert_eq!(open::<T>(&bytes).unwrap(), value);
         self.0 += &format!("{value:?}\n    {}\n", hex(&bytes));
+        for (description, line) in values(RECORDED) {
+            let earlier = unhex(line.trim());
+            if earlier[2] == T::KIND && earlier[3] < T::VERSION {
+                open::<T>(&earlier).unwrap_or_else(|why| panic!("from_earlier refuses {description}: {why}"));
+                self.1.insert(line);
+            }
+        }
     }
 }
 
@@ -267,10 +282,10 @@ fn stored_and_sent_types_keep_their_encoding() {
     requests(&mut text);
     responses(&mut text);
     let ours = text.0.as_str();
-    let recorded = include_str!("golden.txt");
+    let recorded = RECORDED;
     for (value, bytes) in values(recorded) {
         assert!(
-            values(ours).any(|(_, ours)| ours == bytes),
+            text.1.contains(bytes) || values(ours).any(|(_, ours)| ours == bytes),
             "the encoding of {value} has changed"
         );
     }
@@ -371,6 +386,24 @@ fn each_kind_of_corruption_returns_its_own_error() {
     bomb.extend((1u64 << 60).to_le_bytes());
     bomb.extend(crc32c::crc32c(&bomb).to_le_bytes());
     assert!(matches!(open::<Request>(&bomb), Err(EnvelopeError::Damaged(_))));
+}
+
+#[test]
+fn a_type_with_a_new_version_reads_the_earlier_one() {
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct NextVote(VoteBytes, Option<u64>);
+
+    impl Sealed for NextVote {
+        const KIND: u8 = VoteBytes::KIND;
+        const VERSION: u8 = VoteBytes::VERSION + 1;
+
+        fn from_earlier(_version: u8, payload: &[u8]) -> Result<Self, EnvelopeError> {
+            Ok(Self(decode(payload)?, None))
+        }
+    }
+    assert_eq!(open(&seal(&vote()).unwrap()), Ok(NextVote(vote(), None)));
+    let next = NextVote(vote(), Some(7));
+    assert_eq!(open(&seal(&next).unwrap()), Ok(next));
 }
 
 #[test]
