@@ -263,7 +263,7 @@ fn measurements() -> Measurements {
     };
     Measurements {
         installation: Some(Default::default()),
-        version: "0.1.0".to_owned(),
+        version: "0.10.0".to_owned(),
         volumes: [(
             "/srv/pg".to_owned(),
             Usage {

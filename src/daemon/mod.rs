@@ -12,6 +12,8 @@
 //! transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
+#[cfg(test)]
+mod releases_test;
 mod reload;
 mod systemd;
 

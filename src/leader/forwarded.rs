@@ -97,6 +97,9 @@ impl ClusterRequests {
         let Some(found) = state.member(&MemberName::from(member)) else {
             return refusal!(NotFound, "no member is named {member}").into();
         };
+        if let Err(refusal) = state.require_level(&request) {
+            return refusal.into();
+        }
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
             let why = format!(

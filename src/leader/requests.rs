@@ -23,7 +23,7 @@ use matriarch_core::cluster::{
     Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
 };
 use matriarch_core::decide::bootstrap;
-use matriarch_core::decide::rules::{self, Verdict};
+use matriarch_core::decide::rules::Verdict;
 use matriarch_core::decide::switchover::CANDIDATE_WAIT_MS;
 use matriarch_core::decide::view::View;
 use matriarch_core::leader::Decision;
@@ -62,6 +62,9 @@ impl ClusterRequests {
     /// Carries out a request that this node's API received.
     pub async fn ask(&self, request: ClusterRequest) -> RequestResult {
         let state = self.state.latest();
+        if let Err(refusal) = state.require_level(&request) {
+            return refusal.into();
+        }
         let before = state.primacy.last().map(|(holder, _)| holder.clone());
         let done = match &request {
             ClusterRequest::Bootstrap { without } if !self.group.status().latest().joined => {
@@ -209,8 +212,8 @@ impl ClusterRequests {
                 Ok(Decision::Answer(done)) => return Some(done),
                 Ok(Decision::Propose(act, rule, reason, done)) => (act, rule, reason, done),
             };
-            if let Some(why) = rules::needs_upgrade(&state, &act) {
-                return Some(RequestResult::text(ResultCode::Unavailable, why));
+            if let Err(refusal) = state.require_level(&*act) {
+                return Some(refusal.into());
             }
             let command = Command {
                 expected: Some(state.revision),

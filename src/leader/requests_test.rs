@@ -2,6 +2,7 @@
 
 use super::super::peers_test::{self, Node, PATIENCE};
 use super::*;
+use matriarch_core::cluster::{Fitness, Member, MemberInfo, NodeRequest};
 use matriarch_raft::{Inbox, Peer};
 use matriarch_watch::Latest;
 use std::future::Future;
@@ -92,6 +93,36 @@ async fn a_request_that_did_not_reach_the_leader_is_handled_by_the_next_leader()
     assert_eq!(done.http_status(), 200, "{}", done.text);
     assert!(done.text.starts_with("d may join"), "{}", done.text);
     closing.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_is_not_forwarded_while_a_member_lacks_its_level() {
+    let (nodes, taken) = trio(true).await;
+    let mut state = State::default();
+    let info = MemberInfo {
+        name: "old".into(),
+        raft_addr: "127.0.0.1:1".to_owned(),
+        level: 0,
+        ..MemberInfo::default()
+    };
+    let fitness = Fitness::Fit;
+    state.members.insert(info.name.clone(), Member { info, fitness });
+    let requests = ClusterRequests {
+        state: watch::channel(Arc::new(state)).1,
+        ..nodes[1].requests.clone()
+    };
+    for done in [
+        requests.ask(request()).await,
+        requests.pass_on("old", NodeRequest::Reload).await,
+    ] {
+        assert_eq!(done.status, ResultCode::NotPossible, "{}", done.text);
+        assert!(
+            done.text.contains("newer version of Matriarch on old. Hint"),
+            "{}",
+            done.text
+        );
+    }
+    assert_eq!(taken.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! The ledger: the few facts that must survive a restart, in a small file outside the data directory that is replaced
 //! atomically.
 
+use matriarch_core::cluster::{FIRST_LEVEL, LEVEL};
 pub use matriarch_core::node::ledger::{DataOperation, LedgerRecord};
 use serde::Serialize;
 use std::fs::{self, File};
@@ -8,9 +9,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "node.json";
-/// The format of the Raft directory as a whole. A release raises it in the file before it stores or starts anything that the previous
-/// release cannot use (docs/design.md, section 12).
-const VERSION: u32 = 1;
 
 /// The file that `demote-cluster --offline` writes.
 const DEMOTION: &str = "demotion.json";
@@ -40,7 +38,7 @@ pub enum LedgerError {
     /// A newer release has used the directory in a way that excludes a downgrade.
     #[error(
         "cannot downgrade to Matriarch {}: {path} has format {found}, and this version supports only \
-         format {VERSION}. Nothing was changed. Hint: install the newer version again",
+         formats up to {LEVEL}. Nothing was changed. Hint: install the newer version again",
         env!("CARGO_PKG_VERSION")
     )]
     Newer {
@@ -67,12 +65,12 @@ impl Ledger {
         let facts: serde_json::Value =
             serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
         match facts.get("version").and_then(serde_json::Value::as_u64) {
-            Some(found) if found > VERSION.into() => Err(LedgerError::Newer { path, found }),
+            Some(found) if found > LEVEL.into() => Err(LedgerError::Newer { path, found }),
             _ => Ok(()),
         }
     }
 
-    /// Reads the file; without one the facts are new.
+    /// Reads the file of this or any earlier release, and keeps its version; without one the facts are new.
     pub fn open(dir: &Path) -> Result<(Self, LedgerRecord), LedgerError> {
         Self::refuse_downgrade(dir)?;
         let path = dir.join(FILE);
@@ -84,15 +82,11 @@ impl Ledger {
                         path: path.clone(),
                         why: why.to_string(),
                     })?;
-                if facts.version != VERSION {
-                    let why = format!("unsupported format version {}, expected {VERSION}", facts.version);
-                    return Err(LedgerError::Damaged { path, why });
-                }
                 Ok((ledger, facts))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let facts = LedgerRecord {
-                    version: VERSION,
+                    version: FIRST_LEVEL.into(),
                     is_new: true,
                     ..LedgerRecord::default()
                 };
@@ -163,6 +157,23 @@ mod tests {
         fs::write(dir.path().join(FILE), b"{").unwrap();
         let why = Ledger::open(dir.path()).err().unwrap().to_string();
         assert!(why.contains("node.json is damaged"), "{why}");
+    }
+
+    #[test]
+    fn only_a_higher_version_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |version: u16| {
+            fs::write(
+                dir.path().join(FILE),
+                format!(r#"{{"version":{version},"used":7}}"#),
+            )
+            .unwrap();
+            Ledger::open(dir.path()).map(|(_, facts)| (facts.version, facts.used.0))
+        };
+        for version in [LEVEL - 1, LEVEL] {
+            assert_eq!(open(version).unwrap(), (version.into(), 7));
+        }
+        assert!(matches!(open(LEVEL + 1), Err(LedgerError::Newer { .. })));
     }
 
     #[test]

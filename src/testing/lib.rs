@@ -1,4 +1,4 @@
-//! Support for the unit tests of the other crates: recorded files and frozen formats.
+//! Support for the unit tests of the other crates: recorded files, frozen formats, and the data of earlier releases.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,8 +9,25 @@
 
 mod formats;
 
-pub use formats::assert_frozen;
-use std::path::Path;
+pub use formats::{Levels, assert_frozen};
+use std::path::{Path, PathBuf};
+
+/// Unpacks below `into` what each release has stored (`.ci/record-release`); returns their versions and directories.
+pub fn releases(into: &Path) -> Vec<(String, PathBuf)> {
+    let archives = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/releases")).unwrap();
+    let mut found = Vec::new();
+    for archive in archives.map(Result::unwrap) {
+        let version = archive.file_name().into_string().unwrap().replace(".tar.gz", "");
+        let dir = into.join(&version);
+        std::fs::create_dir(&dir).unwrap();
+        let mut tar = std::process::Command::new("tar");
+        tar.arg("-xzf").arg(archive.path()).current_dir(&dir);
+        assert!(tar.status().unwrap().success(), "could not unpack {version}");
+        found.push((version, dir));
+    }
+    assert!(found.len() >= 2, "a release is missing");
+    found
+}
 
 /// Compares `found` with a recorded file; `MATRIARCH_RECORD=1` records it instead.
 #[track_caller]

@@ -73,6 +73,7 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             findings.notes = config::risks(&loaded.config);
             secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
+            super::check_cluster::versions(&mut findings, &loaded.config, env);
             super::check_proxy::login(&mut findings, &loaded.config, env);
         }
     }

@@ -2,8 +2,7 @@
 
 use super::check::Findings;
 use crate::certificates::Certificates;
-use crate::cli::client::Client;
-use crate::cli::{Cluster, Target, block_on, refused};
+use crate::cli::block_on;
 use crate::proxy_control::proxy_role;
 use matriarch_core::cluster::Endpoint;
 use matriarch_core::config::{self, Config, Proxy};
@@ -13,15 +12,11 @@ use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs};
-use std::time::Duration;
 
 /// File descriptors per client: one for its connection, one for the server's.
 const EACH: u64 = 2;
 /// File descriptors for listeners, reactors, the link to the daemon and requests to other proxies.
 const BESIDES: u64 = 64;
-
-/// The time limit for reading the list of members.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The proxy's listen addresses with their keys.
 pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
@@ -57,7 +52,7 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     Some(())
 }
 
-fn is_in_use(address: impl ToSocketAddrs) -> bool {
+pub(super) fn is_in_use(address: impl ToSocketAddrs) -> bool {
     TcpListener::bind(address).is_err_and(|why| why.kind() == std::io::ErrorKind::AddrInUse)
 }
 
@@ -69,11 +64,7 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
         .filter(|_| is_in_use(&config.restapi.listen))?;
     let role = proxy_role(section, config.postgresql.as_ref()?);
     let attempts = block_on(Box::pin(async {
-        let cluster = Cluster::of_client(Client::new(&Target::of_node(&config.path, env)?));
-        let cluster = tokio::time::timeout(MEMBERS_TIMEOUT, cluster).await;
-        let members = cluster
-            .map_err(|_| refused!("the daemon did not respond"))??
-            .members();
+        let members = super::check_cluster::cluster(config, env).await?.members();
         let attempts = members
             .into_iter()
             .filter(|member| !member.host.is_empty())

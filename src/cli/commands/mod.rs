@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod bootstrap;
 pub(super) mod check;
+mod check_cluster;
 mod check_network;
 mod check_pgbouncer;
 pub(super) mod check_proxy;

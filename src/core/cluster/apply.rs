@@ -14,10 +14,11 @@ use super::remote::{ClusterId, ClusterRole, Handover};
 use super::state::State;
 use super::sync::{Quorum, Sync};
 use super::wal::{Timeline, WalEnd};
-use super::{Refusal, refusal};
+use super::{Leveled, Refusal, refusal};
 
-/// Applies `command` from a log entry written under `vote`. A command that is stale or refused changes nothing.
+/// Applies `command` from a log entry written under `vote`. A command that is stale or refused changes nothing but the level.
 pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
+    state.raise_level(command.level());
     if command.vote != vote
         || command
             .expected

@@ -11,11 +11,6 @@ use super::wal::{Timeline, WalEnd};
 use super::wal_check::WalCheck;
 use serde::{Deserialize, Serialize};
 
-/// The highest command level that this version understands. A command of level n is proposed only when every member
-/// has registered at least level n. After a release, raise it with every new command, and with every new field that changes how a
-/// command is applied.
-pub const LEVEL: u16 = 1;
-
 /// Identifies one leadership: a Raft leader in one term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
@@ -286,13 +281,6 @@ pub enum Act {
         /// The timeline of that copy.
         timeline: Timeline,
     },
-}
-
-impl Act {
-    /// The command level that every member must understand before this may be proposed; see [`LEVEL`].
-    pub fn level(&self) -> u16 {
-        1
-    }
 }
 
 /// The result of applying a command.

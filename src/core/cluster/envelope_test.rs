@@ -4,6 +4,15 @@ use super::*;
 use crate::cluster::{Act, Command, Outcome, PeerMessage, PeerReply, State};
 use serde_json::{Value, json};
 
+/// The level of the last release. What is added after it has a higher one.
+const RELEASED_LEVEL: u16 = 1;
+
+impl Leveled for Value {
+    fn level(&self) -> u16 {
+        FIRST_LEVEL
+    }
+}
+
 /// The recorded values, each with the name of its type.
 fn recorded() -> impl Iterator<Item = (&'static str, Value)> {
     let lines = include_str!("testdata/envelope.txt").lines();
@@ -15,7 +24,7 @@ fn recorded() -> impl Iterator<Item = (&'static str, Value)> {
 
 /// Reads `value` as the type of this name, and writes it again.
 fn rewritten(name: &str, value: &Value) -> Result<Value, BadBytes> {
-    fn through<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, BadBytes> {
+    fn through<T: Serialize + DeserializeOwned + Leveled>(value: &Value) -> Result<Value, BadBytes> {
         let read: T = open(Kind::Message, &seal(Kind::Message, value))?;
         open(Kind::Message, &seal(Kind::Message, &read))
     }
@@ -54,14 +63,23 @@ fn recorded_values_are_read_without_loss() {
 #[test]
 fn the_formats_are_frozen() {
     use matriarch_testing::assert_frozen;
-    assert_frozen::<Act>("act");
-    assert_frozen::<Command>("command");
     assert_frozen::<Outcome>("outcome");
     assert_frozen::<State>("state");
     assert_frozen::<crate::cluster::Report>("report");
-    assert_frozen::<PeerMessage>("peer_message");
     assert_frozen::<PeerReply>("peer_reply");
     assert_frozen::<crate::cluster::ClusterInfo>("cluster_info");
+}
+
+#[test]
+fn commands_and_requests_are_frozen_with_their_levels() {
+    let levels = |unmarked| matriarch_testing::Levels {
+        unmarked,
+        released: RELEASED_LEVEL,
+        highest: LEVEL,
+    };
+    levels(383).assert_frozen("act", Act::level);
+    levels(13).assert_frozen("command", Command::level);
+    levels(155).assert_frozen("peer_message", PeerMessage::level);
 }
 
 #[test]
@@ -98,9 +116,9 @@ fn every_damaged_bit_is_noticed() {
     for at in 0..sealed.len() * 8 {
         let mut bytes = sealed.clone();
         bytes[at / 8] ^= 1 << (at % 8);
-        let refused = open::<State>(Kind::State, &bytes).unwrap_err();
+        let read = open::<State>(Kind::State, &bytes);
         // The checksum does not cover the version.
-        assert!(refused == BadBytes::Damaged || at / 8 == 3, "bit {at}");
+        assert!(read == Err(BadBytes::Damaged) || at / 8 == 3, "bit {at}");
     }
     for length in 0..sealed.len() {
         assert_eq!(
@@ -112,12 +130,17 @@ fn every_damaged_bit_is_noticed() {
 }
 
 #[test]
-fn an_unsupported_format_version_is_reported() {
-    let with_version = |version| {
-        let mut bytes = seal(Kind::State, &State::default());
-        bytes[3] = version;
-        open::<State>(Kind::State, &bytes).unwrap_err()
-    };
-    assert_eq!(with_version(3), BadBytes::Damaged);
-    assert_eq!(with_version(5), BadBytes::Newer("format 5".to_owned()));
+fn every_level_up_to_ours_is_read_and_a_higher_one_is_refused() {
+    for level in FIRST_LEVEL..=LEVEL + 1 {
+        let mut state = State::default();
+        state.raise_level(level);
+        let bytes = seal(Kind::State, &state);
+        assert_eq!(u16::from(bytes[3]), level + 3);
+        let expected = if level <= LEVEL {
+            Ok(state)
+        } else {
+            Err(BadBytes::Newer(format!("format {}", level + 3)))
+        };
+        assert_eq!(open(Kind::State, &bytes), expected);
+    }
 }

@@ -101,7 +101,7 @@ pub struct MemberInfo {
     /// Whether that incarnation was given to data that was already there, and not by a clone or a rewind.
     #[serde(default)]
     pub found_data: bool,
-    /// The highest command level that its version understands; see `command.rs`.
+    /// The highest [level](super::level) that its version understands.
     pub level: u16,
     /// Where a connection pooler beside its PostgreSQL accepts clients; `None` without one.
     pub pooler: Option<Box<Endpoint>>,

@@ -18,6 +18,7 @@ mod error;
 pub mod facts;
 pub mod history;
 pub mod ids;
+pub mod level;
 pub mod local_observations;
 pub mod member;
 pub mod monitoring;
@@ -55,6 +56,7 @@ pub use error::{Failure, Refusal};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Lineage, PrimaryChange, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
+pub use level::{FIRST_LEVEL, LEVEL, Leveled};
 pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
 };

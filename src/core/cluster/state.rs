@@ -97,6 +97,9 @@ pub struct State {
     /// Why `switchover` was requested, for the history.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub switchover_cause: Option<SwitchoverCause>,
+    /// The highest [level](super::level) of any log entry so far, if that is above the first. It excludes older releases for good.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub raised_level: Option<u16>,
 }
 
 impl State {

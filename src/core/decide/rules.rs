@@ -15,7 +15,7 @@ use super::{
     switchover, sync, upkeep, wal_check,
 };
 use crate::cluster::{
-    Act, Epoch, IMPAIRED_RULE, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
+    Act, Epoch, IMPAIRED_RULE, MemberName, Moment, PostgresState, Role, SyncMode, Timeline, WalEnd,
 };
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
@@ -352,7 +352,7 @@ const NO_CANDIDATE: Rule = Rule {
 pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
     let apply = |rule: &Rule| {
         let verdict = wal_check::verified(view, (rule.evaluate)(view)?);
-        Some((rule.name, supported_by_all(view, verdict)))
+        Some((rule.name, verdict))
     };
     let no_candidate = || {
         (
@@ -367,26 +367,6 @@ pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
 pub fn is_stuck(name: &str) -> bool {
     let mut rules = RULES.iter().chain([&NO_CANDIDATE]);
     rules.any(|rule| rule.name == name && rule.is_stuck)
-}
-
-/// Proposes nothing that a member's version cannot apply (rolling upgrade).
-fn supported_by_all(view: &View<'_>, verdict: Verdict) -> Verdict {
-    let Verdict::Propose(act, _) = &verdict else {
-        return verdict;
-    };
-    needs_upgrade(view.state, act).map_or(verdict, Verdict::Wait)
-}
-
-/// The member whose version cannot apply this act, as a sentence.
-pub fn needs_upgrade(state: &State, act: &Act) -> Option<String> {
-    let behind = state
-        .members
-        .values()
-        .find(|member| member.info.level < act.level())?;
-    let name = &behind.info.name;
-    Some(format!(
-        "this change requires a newer version of Matriarch on {name}"
-    ))
 }
 
 pub(super) fn wait(reason: impl Into<String>) -> Option<Verdict> {

@@ -225,16 +225,3 @@ let epoch = scenario.state.epoch;
         prop_assert!(false, "it does not come to rest");
     }
 }
-
-#[test]
-fn nothing_is_decided_that_a_member_could_not_apply() {
-    let mut scenario = super::super::script::Scenario::empty(&["a", "b", "c"]);
-    for member in scenario.state.members.values_mut() {
-        member.info.level = 0;
-    }
-    let verdict = supported_by_all(
-        &scenario.view(),
-        Verdict::Propose(Act::TtlSettled { ttl_ms: 2_000 }, String::new()),
-    );
-    assert!(matches!(verdict, Verdict::Wait(why) if why.contains("requires a newer version")));
-}

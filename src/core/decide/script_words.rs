@@ -253,7 +253,7 @@ pub(crate) fn member_info(name: &str, number: usize) -> MemberInfo {
         }),
         tags: Tags::default(),
         incarnation: None,
-        level: crate::cluster::command::LEVEL,
+        level: crate::cluster::LEVEL,
         found_data: false,
         pooler: None,
         site: None,

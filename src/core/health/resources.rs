@@ -2,7 +2,9 @@
 
 use super::failover::duration;
 use super::{Evidence, list, measurements, running, server, size};
-use crate::cluster::{Code, Condition, MemberName, PostgresReport, Report, ServerMeasurements, Topic, Usage};
+use crate::cluster::{
+    Code, Condition, MemberName, PostgresReport, Report, ServerMeasurements, Topic, Usage, level,
+};
 
 /// The share of a disk or of the connections from which it is reported, percent.
 const LOW_PERCENT: u64 = 90;
@@ -17,6 +19,9 @@ const MAX_DIFFERENCES: usize = 10;
 
 pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
     let all = measurements(report);
+    if let Some(why) = all.and_then(|all| level::why_unsupported(&all.version)) {
+        found.push(Condition::new(Code::VersionMismatch, format!("it {why}")).critical_if(true));
+    }
     for (dir, space) in all
         .iter()
         .flat_map(|all| &all.volumes)

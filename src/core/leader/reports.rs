@@ -60,6 +60,16 @@ struct Inner {
     standing: LeaderStatus,
 }
 
+/// Proposes nothing, whether for a rule or for a procedure, that a member's version cannot apply.
+fn supported_by_all(state: &State, verdict: Verdict) -> Verdict {
+    if let Verdict::Propose(act, _) = &verdict
+        && let Err(why) = state.require_level(act)
+    {
+        return Verdict::Wait(why.message);
+    }
+    verdict
+}
+
 impl Inner {
     /// Records since when the agreed state is known; false if a later state is known already. Every grant and verdict
     /// does this first, under the same lock: the task that records each state may run later, and no lease may be
@@ -494,6 +504,7 @@ impl MemberReports {
             ((_, Verdict::Wait(_)), Some(next)) => (next.rule, Verdict::Propose(next.act, next.reason)),
             (decided, _) => decided,
         };
+        let verdict = supported_by_all(state, verdict);
         let holder = state.primacy.holder().and_then(|holder| view.fresh(holder));
         let is_ending = state.switchover.is_some()
             && holder

@@ -1,7 +1,9 @@
 //! Leases granted and withheld under the one lock, and the order of reports.
 
 use super::*;
-use crate::cluster::{Incarnation, Lsn, Outcome, Timeline, WalEnd, apply};
+use crate::cluster::{
+    Incarnation, Lsn, Outcome, Procedure, RestartPhase, RollingRestart, Timeline, WalEnd, Work, apply,
+};
 use crate::decide::script::Scenario;
 
 const VOTE: Vote = Vote { term: 3, node: 1 };
@@ -157,6 +159,49 @@ fn a_primary_with_a_late_report_is_flagged_until_its_lease_expires() {
     assert!(holder_late(&leader));
     leader.expire_lease_of_a();
     assert!(!holder_late(&leader), "its lease is over");
+}
+
+#[test]
+fn nothing_is_proposed_for_a_rule_or_a_procedure_that_a_member_could_not_apply() {
+    let mut failing = TestLeader::open();
+    failing.expire_lease_of_a();
+    let mut restarting = TestLeader::open();
+    restarting.scenario.state.procedures.push(Procedure {
+        id: Revision(1),
+        since: Revision(1),
+        started_ms: 0,
+        work: Work::RollingRestart(RollingRestart {
+            phase: RestartPhase::Switchover("b".into()),
+            primary: "a".into(),
+            remaining: vec!["a".into()],
+            not_pending: Vec::new(),
+            restarted: Vec::new(),
+            timeout_s: None,
+        }),
+        outcome: None,
+    });
+    for mut leader in [failing, restarting] {
+        let rule = leader.rule();
+        assert!(
+            matches!(leader.evaluate().unwrap().verdict, Verdict::Propose(..)),
+            "{rule}"
+        );
+        leader
+            .scenario
+            .state
+            .members
+            .get_mut(&"c".into())
+            .unwrap()
+            .info
+            .level = 0;
+        leader.receive("c", |report| report.info.level = 0);
+        let evaluation = leader.evaluate().unwrap();
+        assert_eq!(evaluation.rule, rule);
+        assert!(
+            matches!(evaluation.verdict, Verdict::Wait(why) if why.contains("newer version of Matriarch on c.")),
+            "{rule}"
+        );
+    }
 }
 
 /// The leader itself was paused, and the primary's report was waiting to be read.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// Content of the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerRecord {
-    /// The format of the Raft directory.
+    /// The format of the Raft directory: the lowest [level](crate::cluster::level) at which a release can use it.
     pub version: u32,
     /// The highest epoch in which a primary was, or may have been, started or promoted here.
     pub used: Epoch,

@@ -509,6 +509,10 @@ impl Core {
         self.may_take_part(observed)?;
         let answer = &observed.answer;
         let state = &observed.state;
+        // An older release then refuses the Raft directory before it changes anything.
+        if let Some(level) = state.raised_level {
+            self.record(|ledger| ledger.version = ledger.version.max(level.into()));
+        }
         if self.ledger.is_adopted && self.process(observed) == Process::Down && self.operations.is_idle() {
             self.record(|ledger| ledger.is_adopted = false);
         }

@@ -7,7 +7,7 @@ use super::operation::{Cutover, Operation, Stop};
 use super::pgbouncer::PreparedStop;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
-    Report, Revision, Role, Sender, Test, WalEnd, WalSender, command,
+    Report, Revision, Role, Sender, Test, WalEnd, WalSender,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
@@ -38,7 +38,7 @@ pub fn info(config: &Config, raft_id: u64, ledger: &LedgerRecord) -> MemberInfo 
         tags: config.tags.clone(),
         incarnation: ledger.incarnation,
         found_data: ledger.found_data,
-        level: command::LEVEL,
+        level: crate::cluster::LEVEL,
         pooler: config.postgresql.as_ref().and_then(pooler).map(Box::new),
     }
 }

@@ -11,8 +11,10 @@
 //!
 //! Lines are never changed or removed. `MATRIARCH_RECORD=1 cargo test --workspace --lib frozen` adds those of a compatible change.
 
+mod levels;
 mod tracer;
 
+pub use levels::Levels;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
@@ -36,36 +38,45 @@ const RETIRED: [&str; 8] = [
 
 /// Fails if `T` does not have the format that is recorded under this name.
 pub fn assert_frozen<T: DeserializeOwned>(name: &str) {
-    let file = format!("{}/formats/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read_to_string(&file).unwrap_or_default();
+    let file = file(name);
+    let mut recorded = read(&file);
+    let added = additions(&file, &recorded, tracer::shape::<T>());
+    if !added.is_empty() {
+        recorded.extend(added);
+        write(&file, &recorded);
+    }
+}
+
+fn file(name: &str) -> String {
+    format!("{}/formats/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"))
+}
+
+fn read(file: &str) -> Shape {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
-    let mut recorded: Shape = lines.map(|(path, kind)| (path.into(), kind.into())).collect();
-    let present = tracer::shape::<T>();
-    let breaks = incompatibilities(&recorded, &present);
+    lines.map(|(path, kind)| (path.into(), kind.into())).collect()
+}
+
+fn write(file: &str, shape: &Shape) {
+    let lines = shape.iter().map(|(path, kind)| format!("{path} {kind}\n"));
+    std::fs::write(file, lines.collect::<String>()).unwrap();
+}
+
+/// The lines to record. Fails if the change is incompatible, or if there are some and recording was not asked for.
+fn additions(file: &str, recorded: &Shape, mut present: Shape) -> Shape {
+    let breaks = incompatibilities(recorded, &present);
     assert!(
         breaks.is_empty(),
         "{file}: this change breaks other releases:\n{}",
         breaks.join("\n")
     );
-    let added: Vec<_> = present
-        .keys()
-        .filter(|path| !recorded.contains_key(*path))
-        .cloned()
-        .collect();
-    if added.is_empty() {
-        return;
-    }
+    present.retain(|path, _| !recorded.contains_key(path));
     assert!(
-        std::env::var_os("MATRIARCH_RECORD").is_some(),
-        "{file} lacks {added:?}. An older release cannot read a new variant: see docs/design.md, section 12. MATRIARCH_RECORD=1 adds them."
+        present.is_empty() || std::env::var_os("MATRIARCH_RECORD").is_some(),
+        "{file} lacks {:?}. An older release cannot read a new variant: see docs/design.md, section 12. MATRIARCH_RECORD=1 adds them.",
+        present.keys()
     );
-    recorded.extend(
-        added
-            .into_iter()
-            .map(|path| (path.clone(), present[&path].clone())),
-    );
-    let lines = recorded.iter().map(|(path, kind)| format!("{path} {kind}\n"));
-    std::fs::write(file, lines.collect::<String>()).unwrap();
+    present
 }
 
 /// Why values of the `recorded` shape and of the `present` one cannot be read as the other.

@@ -17,42 +17,71 @@ struct Trace {
     enums: BTreeMap<String, (usize, usize)>,
     /// The paths of the fields that this pass has met for the first time.
     new_fields: BTreeSet<String>,
-    /// The path of the field that this pass leaves out.
-    omitted: Option<String>,
+    /// The paths of the fields that this pass leaves out.
+    omitted: BTreeSet<String>,
+    /// If set, the path that this pass leads to: an enum takes the variant on that path, or else its first.
+    target: Option<String>,
     /// For each string by its path, the number of [`TEXTS`] that were refused.
     refusals: BTreeMap<String, usize>,
     /// The path of the last string.
     last_string: String,
 }
 
-pub(super) fn shape<T: DeserializeOwned>() -> Shape {
-    let pass = |trace: &mut Trace| {
-        let (path, prefix, is_named) = ("$".to_owned(), "", false);
-        T::deserialize(Tracer {
-            trace,
-            path,
-            prefix,
-            is_named,
-        })
-        .map(drop)
+impl Trace {
+    /// Prepares another pass after one that has failed, presumably for its last string.
+    fn try_next_text(&mut self, why: &Error) {
+        let refusals = self.refusals.entry(self.last_string.clone()).or_default();
+        *refusals += 1;
+        assert!(*refusals < TEXTS.len(), "{why}");
+    }
+}
+
+fn pass<T: DeserializeOwned>(trace: &mut Trace) -> Result<T, Error> {
+    T::deserialize(Tracer {
+        trace,
+        path: "$".to_owned(),
+        prefix: "",
+        is_named: false,
+    })
+}
+
+/// Whether `path` is `outer`, or a part of it.
+pub(super) fn is_within(path: &str, outer: &str) -> bool {
+    let rest = path.strip_prefix(outer);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', ':', '[', '{']))
+}
+
+/// A value that contains the `target` path and lacks the `omitted` fields, with all paths that it contains.
+pub(super) fn sample<T: DeserializeOwned>(target: &str, omitted: BTreeSet<String>) -> (T, Vec<String>) {
+    let mut trace = Trace {
+        target: Some(target.to_owned()),
+        omitted,
+        ..Trace::default()
     };
+    loop {
+        match pass(&mut trace) {
+            Ok(value) => return (value, trace.shape.into_keys().collect()),
+            Err(why) => trace.try_next_text(&why),
+        }
+    }
+}
+
+pub(super) fn shape<T: DeserializeOwned>() -> Shape {
     let mut trace = Trace::default();
     loop {
         let before = trace.enums.clone();
-        while let Err(why) = pass(&mut trace) {
-            let refusals = trace.refusals.entry(trace.last_string.clone()).or_default();
-            *refusals += 1;
-            assert!(*refusals < TEXTS.len(), "{why}");
+        while let Err(why) = pass::<T>(&mut trace) {
+            trace.try_next_text(&why);
             trace.enums.clone_from(&before);
         }
         for field in std::mem::take(&mut trace.new_fields) {
             let mut again = Trace {
                 enums: before.clone(),
-                omitted: Some(field.clone()),
+                omitted: [field.clone()].into(),
                 refusals: trace.refusals.clone(),
                 ..Trace::default()
             };
-            if pass(&mut again).is_ok() {
+            if pass::<T>(&mut again).is_ok() {
                 trace.shape.get_mut(&field).unwrap().push_str(OPTIONAL);
             }
         }
@@ -191,7 +220,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         let mut steps = Vec::new();
         for step in fields.iter().rev().map(|field| format!(".{field}")) {
             let path = format!("{}{step}", self.path);
-            if self.trace.omitted.as_ref() != Some(&path) {
+            if !self.trace.omitted.contains(&path) {
                 steps.push(step);
             }
             if !self.is_named && !self.trace.shape.contains_key(&path) {
@@ -209,7 +238,10 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     ) -> Result<V::Value, Error> {
         self.record_type(name, "enum");
         let mut variant = variants[0];
-        if !self.is_named {
+        if let Some(target) = &self.trace.target {
+            let leads_there = |variant: &&&str| is_within(target, &format!("{}::{variant}", self.path));
+            variant = variants.iter().find(leads_there).unwrap_or(&variant);
+        } else if !self.is_named {
             let (visits, _) = self
                 .trace
                 .enums
