@@ -30,6 +30,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
+    clippy::disallowed_methods,
     reason = "this crate is test code: an expectation that fails ends the test with its message"
 )]
 

@@ -1,4 +1,10 @@
-//! What the daemon's and the proxy's connections to PostgreSQL have in common, and how the daemon recognizes the proxy's.
+//! The settings of every session that Matriarch or one of its programs opens, and how the daemon recognizes the proxy's.
+//!
+//! The configuration files, a role and the owner of a database can all set defaults. Options in the startup packet override them all, and
+//! outlast a reload. Two kinds of parameters are left alone: those that are measured in these sessions, such as `synchronous_commit` and
+//! `session_preload_libraries`, and those that a subscription's two ends must agree on, such as `lc_monetary`.
+//!
+//! No parameter overrides the locale of a database, so a statement that sorts text or changes its case names `COLLATE "C"`.
 
 /// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
 pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
@@ -10,7 +16,119 @@ pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
 /// progress while they run.
 pub const AWAITED_QUERY: &str = "/* matriarch: session state */ ";
 
-/// Disables the timeouts that older servers do not know, and would reject at login.
+/// Completes the settings of a session whose server's version was unknown at login: older servers reject these parameters.
 pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_timeout', '0', false) \
     WHERE pg_catalog.current_setting('idle_session_timeout', true) <> '0'; \
     SELECT pg_catalog.set_config('transaction_timeout', '0', false) WHERE pg_catalog.current_setting('transaction_timeout', true) <> '0'";
+
+/// Makes a session exchange text as it is stored. Shared catalogs and configuration files have no single encoding, so a conversion can
+/// fail on any name, and changes those that a login compares byte by byte.
+pub const NO_CONVERSION: &str = "SET client_encoding = SQL_ASCII";
+
+/// The rights of the role that logs in. A server rejects a login that sets more than its role may.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rights {
+    /// The replication role and the rewind role.
+    Ordinary,
+    /// The superuser.
+    Superuser,
+}
+
+/// What any role may set in every supported version.
+const ORDINARY: &[(&str, &str)] = &[
+    // No user's function, operator or library may run with our rights.
+    ("role", "none"),
+    ("search_path", "pg_catalog"),
+    ("local_preload_libraries", ""),
+    // The callers enforce their own deadlines.
+    ("statement_timeout", "0"),
+    ("lock_timeout", "0"),
+    ("idle_in_transaction_session_timeout", "0"),
+    ("exit_on_error", "off"),
+    ("default_transaction_read_only", "off"),
+    ("default_transaction_isolation", "read committed"),
+    ("default_transaction_deferrable", "off"),
+    // How statements are read, and values written. GMT is the one zone that needs no file.
+    ("standard_conforming_strings", "on"),
+    ("transform_null_equals", "off"),
+    ("quote_all_identifiers", "off"),
+    ("row_security", "on"),
+    ("DateStyle", "ISO,MDY"),
+    ("IntervalStyle", "postgres"),
+    ("TimeZone", "GMT"),
+    ("extra_float_digits", "3"),
+    ("bytea_output", "hex"),
+    ("client_min_messages", "warning"),
+    // How they are run.
+    ("work_mem", "4MB"),
+    ("temp_tablespaces", ""),
+    ("default_tablespace", ""),
+    ("default_table_access_method", "heap"),
+    ("jit", "off"),
+    ("max_parallel_workers_per_gather", "0"),
+    ("plan_cache_mode", "auto"),
+    ("from_collapse_limit", "8"),
+    ("join_collapse_limit", "8"),
+    ("enable_bitmapscan", "on"),
+    ("enable_hashagg", "on"),
+    ("enable_hashjoin", "on"),
+    ("enable_indexscan", "on"),
+    ("enable_material", "on"),
+    ("enable_mergejoin", "on"),
+    ("enable_nestloop", "on"),
+    ("enable_seqscan", "on"),
+    ("enable_sort", "on"),
+    ("debug_print_parse", "off"),
+    ("debug_print_rewritten", "off"),
+    ("debug_print_plan", "off"),
+];
+
+/// What only a superuser may set. A server accepts the parameters of an extension that it has not loaded.
+const SUPERUSER: &[(&str, &str)] = &[
+    ("temp_file_limit", "-1"),
+    ("lc_messages", "C"),
+    // Several statements a second would fill the log and the statistics. Errors are still logged.
+    ("log_min_messages", "warning"),
+    ("log_statement", "none"),
+    ("log_duration", "off"),
+    ("log_min_duration_statement", "-1"),
+    ("log_min_duration_sample", "-1"),
+    ("log_transaction_sample_rate", "0"),
+    ("log_statement_stats", "off"),
+    ("log_parser_stats", "off"),
+    ("log_planner_stats", "off"),
+    ("log_executor_stats", "off"),
+    ("auto_explain.log_min_duration", "-1"),
+    ("pg_stat_statements.track", "none"),
+];
+
+/// The parameters of later versions, each with the first major version that has it.
+const NEWER: [(u32, Rights, &str, &str); 3] = [
+    (14, Rights::Ordinary, "idle_session_timeout", "0"),
+    (17, Rights::Ordinary, "transaction_timeout", "0"),
+    (17, Rights::Superuser, "event_triggers", "off"),
+];
+
+impl Rights {
+    /// The settings of a session with a server of this major version; with `None`, those that every version accepts.
+    pub fn settings(self, major: Option<u32>) -> Vec<(&'static str, &'static str)> {
+        let is_superuser = self == Self::Superuser;
+        let mut all = ORDINARY.to_vec();
+        if is_superuser {
+            all.extend(SUPERUSER);
+        }
+        for (since, needed, name, value) in NEWER {
+            let is_permitted = is_superuser || needed == Self::Ordinary;
+            if is_permitted && major.is_some_and(|major| major >= since) {
+                all.push((name, value));
+            }
+        }
+        all
+    }
+
+    /// The same as the `options` of a connection, or as `PGOPTIONS`.
+    pub fn options(self, major: Option<u32>) -> String {
+        let option = |(name, value): (&str, &str)| format!("-c {name}={}", value.replace(' ', "\\ "));
+        Vec::from_iter(self.settings(major).into_iter().map(option)).join(" ")
+    }
+}

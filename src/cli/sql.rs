@@ -92,11 +92,11 @@ pub(super) async fn run(member: &Member, login: &Login, statement: &str) -> Resu
                     rows: Vec::new(),
                 };
             }
-            SimpleQueryMessage::Row(row) => found.rows.push(
-                (0..row.len())
-                    .map(|at| value(row.get(at), types.get(at)))
-                    .collect(),
-            ),
+            SimpleQueryMessage::Row(row) => {
+                let read = |at| row.try_get(at).map(|text| value(text, types.get(at)));
+                let values: Result<_, _> = (0..row.len()).map(read).collect();
+                found.rows.push(values.map_err(text)?);
+            }
             _ => {}
         }
     }

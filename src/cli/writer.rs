@@ -127,7 +127,7 @@ impl TestWriter {
             _ => return Err(refused!("could not read the rows back: no primary responded")),
         };
         let number = |message: &SimpleQueryMessage| match message {
-            SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
+            SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse().ok(),
             _ => None,
         };
         let present: BTreeSet<u64> = messages.iter().filter_map(number).collect();

@@ -98,6 +98,7 @@ pub use setup::{Login, ServerConf, Setup};
 pub use slots::members::Slots;
 pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use sql::connections::Connections;
+pub use sql::databases::OpenDatabase;
 pub use sql::drill::DrillSetup;
 pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::session::Session;

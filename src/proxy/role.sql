@@ -3,7 +3,7 @@
 SELECT role.rolpassword, role.rolsuper,
     ARRAY(WITH RECURSIVE granted (oid) AS (
             SELECT role.oid UNION SELECT roleid FROM pg_auth_members, granted WHERE member = granted.oid)
-        SELECT pg_get_userbyid(oid) FROM granted WHERE oid IS NOT NULL),
+        SELECT textsend(pg_get_userbyid(oid)) FROM granted WHERE oid IS NOT NULL),
     sha256(textsend(ARRAY(SELECT entry FROM pg_db_role_setting, unnest(setconfig) AS entry
         WHERE setrole IN (0, role.oid) AND setdatabase IN (0, database.oid)
             -- PostgreSQL ignores a default role that the user may not assume.

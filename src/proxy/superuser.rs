@@ -14,7 +14,7 @@ use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use matriarch_base::clock;
-use matriarch_base::sql::{DISABLE_TIMEOUTS, SCAN_APPLICATION};
+use matriarch_base::sql::{DISABLE_TIMEOUTS, NO_CONVERSION, Rights, SCAN_APPLICATION};
 use matriarch_base::tls::client::{Verification, client_config};
 use matriarch_core::cluster::{Endpoint, Epoch, Moment};
 use matriarch_core::config::MoveSessions;
@@ -39,14 +39,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_REFUSED_MS: u64 = 5_000;
 
 const SYSTEM_IDENTIFIER: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
-const IS_SUPERUSER: &str = "SELECT WHERE current_setting('is_superuser')::bool";
 const ROLE: &str = include_str!("role.sql");
 const RULES: &str = include_str!("hba.sql");
-/// A server compares the names in a startup packet byte by byte, and the role's query is run for every login.
-const FOR_LOGINS: &str = "SET client_encoding = SQL_ASCII; SET plan_cache_mode = force_generic_plan";
+/// The role's query is run for every login.
+const FOR_LOGINS: &str = "SET plan_cache_mode = force_generic_plan";
 /// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too.
 const PLACEHOLDERS: &str = "SELECT 'parameter ' || name, 'SET ' || name FROM pg_file_settings WHERE strpos(name, '.') > 0 \
-    AND name NOT LIKE 'matriarch.%' AND lower(name) NOT IN (SELECT lower(name) FROM pg_settings)";
+    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") FROM pg_settings)";
 const OBJECTS: &str = include_str!("objects.sql");
 /// A database with this many objects to read is not judged.
 const MAX_OBJECTS: u16 = 20_000;
@@ -89,10 +88,9 @@ impl Connection {
     async fn open(asker: &ProxyRole, server: &Endpoint, system: Option<u64>) -> Result<Self, Failure> {
         let connecting = async {
             let client = connect(asker, server, &asker.database, APPLICATION, system).await?;
-            client.batch_execute(FOR_LOGINS).await?;
-            if client.query_typed(IS_SUPERUSER, &[]).await?.is_empty() {
-                return Err(Failure::refused("the role is not a superuser"));
-            }
+            client
+                .batch_execute(&format!("{NO_CONVERSION}; {FOR_LOGINS}"))
+                .await?;
             let role = client.prepare(ROLE).await?;
             Ok(Self {
                 client: Arc::new(client),
@@ -177,13 +175,18 @@ impl SuperuserConnections {
                 return None;
             }
         };
+        let groups: Vec<&[u8]> = row.try_get(2).ok()?;
         Some(RoleRecord {
             stored: row
                 .try_get::<_, Option<&str>>(0)
                 .ok()?
                 .map_or(Stored::Nothing, stored),
             is_superuser: row.try_get(1).ok()?,
-            groups: row.try_get(2).ok()?,
+            groups: Vec::from_iter(
+                groups
+                    .iter()
+                    .map(|name| String::from_utf8_lossy(name).into_owned()),
+            ),
             defaults: row.try_get(3).ok()?,
             loaded_at: row.try_get(4).ok()?,
         })
@@ -454,6 +457,10 @@ impl From<tokio_postgres::Error> for Failure {
         ) {
             // `invalid_authorization_specification`: rejected by pg_hba.conf, or a wrong password.
             (Some(error), _) if error.code().code().starts_with("28") => Self::refused(error.message()),
+            // The role may not set the session's parameters.
+            (Some(error), _) if *error.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
+                Self::refused("the role is not a superuser")
+            }
             // `AuthFilter` has rejected the request, the certificate is not trusted, or a password or TLS is missing.
             (None, None | Some(io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)) => {
                 Self::refused(cause)
@@ -498,9 +505,11 @@ async fn connect(
         .user(&asker.username)
         .dbname(database)
         .application_name(application)
-        // Users who can create functions in a database must not be able to have them run by us.
-        .options("-c role=none -c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= \
-            -c lock_timeout=0 -c standard_conforming_strings=on -c default_transaction_isolation=read\\ committed");
+        .options(format!(
+            "{} -c statement_timeout={}",
+            Rights::Superuser.options(None),
+            TIMEOUT.as_millis()
+        ));
     if let Some(password) = &asker.password {
         config.password(password);
     }

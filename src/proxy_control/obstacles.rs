@@ -13,7 +13,8 @@ const NAMED: usize = 10;
 pub async fn move_obstacles(session: &Session) -> Vec<String> {
     let mut found = Vec::new();
     let reading = async {
-        for database in session.database_names().await.ok()? {
+        for database in session.open_databases().await.ok()? {
+            let database = database.to_string();
             let effects =
                 async { read_effects(&*session.connections.connect_to(&database).await.ok()?).await };
             let why = match effects.await.as_ref().map(|effects| effects.obstacles()) {

@@ -238,7 +238,7 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
 }
 
 /// Compiles the locale `xx_XX.UTF-8` of one node from the definition of another locale.
-fn define_locale(node: &Node, source: &str) -> bool {
+pub fn define_locale(node: &Node, source: &str) -> bool {
     let dir = node.dir.join("locales");
     std::fs::create_dir_all(&dir).unwrap();
     let mut localedef = std::process::Command::new("localedef");

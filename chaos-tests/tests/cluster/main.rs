@@ -4,6 +4,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
+    clippy::disallowed_methods,
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
@@ -21,6 +22,7 @@ mod data_dir;
 mod disk_full;
 mod disk_stall;
 mod drill;
+mod encodings;
 mod external_dirs;
 mod external_stop;
 mod failsafe;
@@ -54,6 +56,7 @@ mod restore_cluster;
 mod restore_repository;
 mod safety;
 mod scripts;
+mod session_settings;
 mod settings;
 mod site_switch;
 mod slot_faults;

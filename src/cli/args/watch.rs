@@ -22,7 +22,7 @@ impl WatchOptions {
     /// Time until the next run; `None` runs once.
     pub(crate) fn period(&self) -> Option<Duration> {
         let seconds = self.watch.or(self.watch_often.then_some(OFTEN_S));
-        seconds.map(Duration::from_secs_f64)
+        Duration::try_from_secs_f64(seconds?).ok()
     }
 }
 

@@ -4,7 +4,7 @@ use super::{Input, PAUSE_MS, RETRY_MS, THOROUGH_MS};
 use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Collations, Failure, Moment};
-use matriarch_postgres::PostgresError;
+use matriarch_postgres::{OpenDatabase, PostgresError};
 use std::sync::Arc;
 
 /// The interval per database, if that is longer than the usual one, ms.
@@ -14,7 +14,7 @@ const MAX_UNUSABLE: usize = 5;
 
 #[derive(Default)]
 pub(super) struct CollationOrders {
-    databases: Vec<String>,
+    databases: Vec<OpenDatabase>,
     due: Moment,
     unusable_since: Option<Moment>,
     found: Option<Collations>,
@@ -43,7 +43,7 @@ impl Check for CollationOrders {
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
         // `Resources` reports a server that does not answer.
         if let Some((ops, probe)) = &input.server
-            && let Ok(databases) = ops.session.database_names().await
+            && let Ok(databases) = ops.session.open_databases().await
             && (databases != self.databases || clock::now() >= self.due)
         {
             let mut found = Collations::default();
@@ -56,7 +56,9 @@ impl Check for CollationOrders {
                     Ok(()) => {}
                     Err(PostgresError::Misconfigured(why)) => {
                         let has_room = found.unusable.len() < MAX_UNUSABLE;
-                        found.unusable.extend(has_room.then(|| (database.clone(), why)));
+                        found
+                            .unusable
+                            .extend(has_room.then(|| (database.to_string(), why)));
                     }
                     Err(why) => {
                         found

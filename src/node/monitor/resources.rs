@@ -53,9 +53,14 @@ impl Check for Resources {
         let measured = tokio::task::spawn_blocking(move || measure_machine(&shared)).await;
         let mut all = measured.map_err(Failure::transient)?;
         if let (Some((ops, probe)), Some(section)) = (&input.server, &input.config.postgresql) {
-            match self.measure_server(ops, probe, section, input).await {
-                Ok(server) => all.server = Some(server),
-                Err(why) => all.error = Some(why.to_string()),
+            let measured = async {
+                let (server, generation) = self.measure_server(ops, probe, input).await?;
+                let server = all.server.insert(server);
+                self.add_configuration(server, generation, (ops, probe), section, input)
+                    .await
+            };
+            if let Err(why) = measured.await {
+                all.error = Some(why.to_string());
             }
         }
         all.shared_settings.extend(self.files.settings.clone());
@@ -64,46 +69,15 @@ impl Check for Resources {
 }
 
 impl Resources {
+    /// The values that change at any time, and the generation of [`postgres::Activity`].
     async fn measure_server(
         &mut self,
         ops: &PostgresOps,
         probe: &Probe,
-        section: &PostgresConfig,
         input: &Input,
-    ) -> Result<ServerMeasurements, Failure> {
+    ) -> Result<(ServerMeasurements, String), Failure> {
         let activity = ops.session.activity().await?;
         let now = clock::now();
-        if activity.generation != self.generation
-            || now >= self.files_due
-            || self.configuration_error.is_some()
-        {
-            self.configuration_error = ops.session.configuration_error().await?;
-            self.files = ops.session.configuration_files().await?;
-            self.generation = activity.generation;
-            self.files_due = now.plus(SLOW_MS);
-            self.archiving = None;
-        }
-        let configured = ops.effective(&input.settings).parameters;
-        let parameters = UnmanagedParameters::new(&self.files.included, &configured, &self.files.altered);
-        let situation = Situation {
-            raft_dir: input.config.raft.data_dir.clone(),
-            data_dir: section.data_dir.clone(),
-            configured,
-            actual: self.files.archive.clone(),
-            of_primary: input.archiving,
-            is_primary: !probe.in_recovery,
-        };
-        if self
-            .archiving
-            .as_ref()
-            .is_none_or(|(before, _)| *before != situation)
-        {
-            let assessed =
-                tokio::task::spawn_blocking(move || situation.assess().map(|state| (situation, state)));
-            let assessed = assessed.await.map_err(Failure::transient)?;
-            self.archiving =
-                Some(assessed.map_err(|why| transient!("could not check whether it archives WAL: {why}"))?);
-        }
         let mut server = activity.server;
         let in_force = &probe.in_force;
         server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
@@ -124,19 +98,61 @@ impl Resources {
         ]
         .into_iter()
         .filter(|(_, is_on)| !is_on);
-        Ok(ServerMeasurements {
-            parameters: Some(parameters),
-            archiving: self.archiving.as_ref().map(|(_, state)| *state),
-            unsafe_writes: off.map(|(name, _)| name.to_owned()).collect(),
-            is_read_only: server.is_read_only || self.files.is_read_only,
-            hba_digest: self.files.hba_digest.clone(),
-            hba_error: self.files.hba_error.clone(),
-            configuration_error: self.configuration_error.clone(),
-            overridden: overridden_settings(section, &input.settings, &self.files.altered)
-                .take(5)
-                .collect(),
-            ..server
-        })
+        server.unsafe_writes = off.map(|(name, _)| name.to_owned()).collect();
+        Ok((server, activity.generation))
+    }
+
+    /// Adds what depends on the configuration files. After an error, that remains unknown.
+    async fn add_configuration(
+        &mut self,
+        server: &mut ServerMeasurements,
+        generation: String,
+        (ops, probe): (&PostgresOps, &Probe),
+        section: &PostgresConfig,
+        input: &Input,
+    ) -> Result<(), Failure> {
+        let now = clock::now();
+        if generation != self.generation || now >= self.files_due || self.configuration_error.is_some() {
+            self.configuration_error = ops.session.configuration_error().await?;
+            self.files = ops.session.configuration_files().await?;
+            self.generation = generation;
+            self.files_due = now.plus(SLOW_MS);
+            self.archiving = None;
+        }
+        let configured = ops.effective(&input.settings).parameters;
+        server.parameters = Some(UnmanagedParameters::new(
+            &self.files.included,
+            &configured,
+            &self.files.altered,
+        ));
+        server.is_read_only |= self.files.is_read_only;
+        server.hba_digest.clone_from(&self.files.hba_digest);
+        server.hba_error.clone_from(&self.files.hba_error);
+        server.configuration_error.clone_from(&self.configuration_error);
+        server.overridden = overridden_settings(section, &input.settings, &self.files.altered)
+            .take(5)
+            .collect();
+        let situation = Situation {
+            raft_dir: input.config.raft.data_dir.clone(),
+            data_dir: section.data_dir.clone(),
+            configured,
+            actual: self.files.archive.clone(),
+            of_primary: input.archiving,
+            is_primary: !probe.in_recovery,
+        };
+        if self
+            .archiving
+            .as_ref()
+            .is_none_or(|(before, _)| *before != situation)
+        {
+            let assessed =
+                tokio::task::spawn_blocking(move || situation.assess().map(|state| (situation, state)));
+            let assessed = assessed.await.map_err(Failure::transient)?;
+            self.archiving =
+                Some(assessed.map_err(|why| transient!("could not check whether it archives WAL: {why}"))?);
+        }
+        server.archiving = self.archiving.as_ref().map(|(_, state)| *state);
+        Ok(())
     }
 }
 

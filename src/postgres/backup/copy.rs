@@ -9,6 +9,7 @@ use crate::datadir::control;
 use crate::datadir::restore_dir::{COMPLETE, CopyDir};
 use crate::private::server::{Ending, PORT, PrivateServer};
 use crate::sql::session::{error_message, refused};
+use crate::sql::values;
 use crate::{InstanceKind, PostgresError, files, stall};
 use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestorePlan, RestoredCopy, Revision,
@@ -357,12 +358,12 @@ impl BackupCopy {
             .server
             .connect(&self.repository.postgres.setup().database)
             .await?;
+        let what = "disable the subscriptions of the copy";
         let disabled = live.query(DISABLE_SUBSCRIPTIONS, &[]).await;
-        for row in disabled.map_err(refused("disable the subscriptions of the copy"))? {
+        for name in values::texts(what, &disabled.map_err(refused(what))?)? {
             tracing::warn!(
-                "subscription {} is disabled in the restored data, because it could skip changes. Hint: resynchronize it, or \
-                 run ALTER SUBSCRIPTION ... ENABLE",
-                row.get::<_, &str>(0)
+                "subscription {name} is disabled in the restored data, because it could skip changes. Hint: resynchronize it, or \
+                 run ALTER SUBSCRIPTION ... ENABLE"
             );
         }
         Ok(())
@@ -430,13 +431,15 @@ impl BackupCopy {
             .server
             .connect(&self.repository.postgres.setup().database)
             .await?;
-        let list = "SELECT database::text, format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts";
-        for row in first.query(list, &[]).await.map_err(refused(WHAT))? {
-            self.server
-                .connect(row.get(0))
-                .await?
-                .run(WHAT, row.get(1))
-                .await?;
+        let list = "SELECT textsend(database), textsend(gid) FROM pg_prepared_xacts";
+        let rows = first.query(list, &[]).await.map_err(refused(WHAT))?;
+        let prepared: Vec<(Vec<u8>, Vec<u8>)> =
+            values::each(WHAT, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
+        for (database, gid) in prepared {
+            // It is in the encoding of its database.
+            let escaped: String = gid.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+            let statement = format!("ROLLBACK PREPARED E'{escaped}'");
+            self.server.connect(database).await?.run(WHAT, &statement).await?;
         }
         Ok(())
     }
@@ -454,16 +457,17 @@ impl BackupCopy {
                     "UPDATE pg_database SET datallowconn = true",
                 )
                 .await?;
-            let list = "SELECT array_agg(datname::text) FROM pg_database WHERE datconnlimit <> -2";
+            let list = "SELECT array_agg(textsend(datname)) FROM pg_database WHERE datconnlimit <> -2";
             first
-                .value::<Vec<String>>("list the databases of the copy", list, &[])
+                .value::<Vec<Vec<u8>>>("list the databases of the copy", list, &[])
                 .await
         };
-        for database in list.await.map_err(|why| classify(why.to_string()))? {
+        for name in list.await.map_err(|why| classify(why.to_string()))? {
+            let database = String::from_utf8_lossy(&name);
             let failed = |why: String| classify(format!("the check of database {database} failed: {why}"));
             let client = self
                 .server
-                .connect(&database)
+                .connect(&name)
                 .await
                 .map_err(|why| failed(why.to_string()))?;
             let install =
@@ -482,10 +486,11 @@ impl BackupCopy {
                 if self.repository.postgres.version().major < 14 {
                     return Ok(None);
                 }
-                client.query_opt(CHECK_TABLES, &[]).await
+                let row = client.query_opt(CHECK_TABLES, &[]).await?;
+                row.map(|row| values::text(&row, 0)).transpose()
             };
             let damage = match check.await {
-                Ok(row) => row.map(|row| row.get(0)),
+                Ok(damage) => damage,
                 Err(why) if why.code().is_some_and(|code| code.code().starts_with("XX")) => {
                     Some(error_message(&why))
                 }

@@ -2,11 +2,12 @@
 
 use crate::datadir::external_dirs::ExternalDir;
 use crate::run::{Binaries, Program};
-use crate::sql::session::parse_lsn;
+use crate::sql::session::{is_wraparound_stop, parse_lsn, refused};
 use crate::wal::archiver::HOLD;
 use crate::wal::timelines::{history_line, history_path};
 use crate::{Postgres, PostgresError, Session, Tablespace, files};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use matriarch_base::sql::Rights;
 use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, Repo, Timeline, WalFile, permanent, transient};
 use matriarch_core::config::{BackupConfig, FormerParameters};
@@ -210,7 +211,7 @@ impl Repository {
             .arg(format!("--pg1-socket-path={socket}"));
         Ok(program.env("PGPASSWORD", password).env(
             "PGOPTIONS",
-            format!("-c role=none{}", self.postgres.version().without_timeouts()),
+            Rights::Superuser.options(Some(self.postgres.version().major)),
         ))
     }
 
@@ -595,8 +596,15 @@ impl Repository {
                 &[&name],
             )
             .await?;
-        // Recovery to a time stops at the first later commit, so there must be one.
-        live.client.run(WHAT, "SELECT pg_catalog.txid_current()").await?;
+        // Recovery to a time stops at the first later commit, so there must be one. A server that can commit nothing is still backed up.
+        match live
+            .client
+            .batch_execute("SELECT pg_catalog.txid_current()")
+            .await
+        {
+            Err(why) if is_wraparound_stop(&why) => {}
+            done => done.map_err(refused(WHAT))?,
+        }
         let end: String = live
             .client
             .value(WHAT, "SELECT pg_catalog.pg_switch_wal()::text", &[])

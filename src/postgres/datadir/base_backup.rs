@@ -6,6 +6,7 @@ use super::side_dirs::own_entries;
 use crate::run::Program;
 use crate::sql::conninfo::Remote;
 use crate::{NewData, PostgresError, Tablespace, UpgradeData, files};
+use matriarch_base::sql::Rights;
 use matriarch_core::cluster::Endpoint;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -42,9 +43,19 @@ impl NewData {
         } else {
             Duration::ZERO
         };
+        // The server collects a manifest in a temporary file, and only a superuser could lift `temp_file_limit`.
+        let wants_manifest = layout
+            .options
+            .iter()
+            .any(|option| option.starts_with("--manifest-"));
+        let manifest = (!wants_manifest).then_some("--no-manifest");
         let program = || {
             let program = Program::long("pg_basebackup")
                 .waiting_up_to(checkpoint)
+                .env(
+                    "PGOPTIONS",
+                    Rights::Ordinary.options(Some(self.postgres.version().major)),
+                )
                 .arg("-D")
                 .arg(&target);
             setup
@@ -59,6 +70,7 @@ impl NewData {
                     "--no-sync",
                 ])
                 .arg(format!("--label={}", crate::wal::archiver::CLONE_LABEL))
+                .args(manifest)
                 .args(layout.options.clone())
         };
         let show = |line: &str| {

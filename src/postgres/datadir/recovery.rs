@@ -7,17 +7,17 @@ use crate::backup::DISABLE_SUBSCRIPTIONS;
 use crate::files::Temporary;
 use crate::run::Program;
 use crate::{InstanceKind, Postgres, PostgresError, files};
+use matriarch_base::sql::Rights;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::password::scram_sha_256;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// Settings for this run: it ends the recovery, and logs no password.
-const SETTINGS: [&str; 6] = [
+/// Settings for this run: it ends the recovery, and logs no statement that fails.
+const SETTINGS: [&str; 4] = [
     "hot_standby=off",
     "recovery_min_apply_delay=0",
-    "log_statement=none",
     "log_min_error_statement=panic",
-    "log_min_duration_statement=-1",
     "recovery_target_action=promote",
 ];
 /// How the server begins the name of a restored segment in its log.
@@ -97,17 +97,20 @@ impl Postgres {
         }
     }
 
-    /// One statement in each line.
+    /// One statement in each line. The settings of the session are not on the command line, where they would apply to the recovery target.
     fn first_statements(&self) -> String {
+        let settings = Rights::Superuser.settings(Some(self.version().major));
+        let set = |(name, value)| format!("SELECT pg_catalog.set_config('{name}', '{value}', false)\n");
+        let mut lines: String = settings.into_iter().map(set).collect();
         let superuser = &self.setup().superuser;
-        let Some(password) = &superuser.password else {
-            return String::new();
-        };
-        let role = escape_identifier(&superuser.username);
-        let password = escape_literal(password);
-        format!(
-            "CREATE ROLE {role}\nALTER ROLE {role} WITH SUPERUSER LOGIN PASSWORD {password} VALID UNTIL 'infinity'\n"
-        )
+        if let Some(password) = &superuser.password {
+            let role = escape_identifier(&superuser.username);
+            let verifier = escape_literal(&scram_sha_256(password.as_bytes()));
+            lines += &format!(
+                "CREATE ROLE {role}\nALTER ROLE {role} WITH SUPERUSER LOGIN PASSWORD {verifier} VALID UNTIL 'infinity'\n"
+            );
+        }
+        lines
     }
 }
 

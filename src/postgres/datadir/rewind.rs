@@ -9,6 +9,7 @@ use crate::sql::conninfo::Remote;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::STATEMENT_TIMEOUT;
 use crate::{Postgres, PostgresError, UpgradeData, files};
+use matriarch_base::sql::Rights;
 use matriarch_core::cluster::Endpoint;
 use std::path::Path;
 
@@ -73,7 +74,7 @@ impl Postgres {
     /// Has the primary write a record. A standby accepts no connections before it has replayed up to where the primary stood at the end of
     /// pg_rewind, and just after the beginning of a segment that is where its next record will end.
     async fn write_record(&self, primary: &Endpoint) -> Result<(), PostgresError> {
-        const WRITE: &str = "SELECT pg_catalog.txid_current()";
+        const WRITE: &str = "SELECT pg_catalog.pg_logical_emit_message(false, 'matriarch', 'rewind')";
         let connecting = connect_to_member(self.setup(), primary);
         query(connecting, STATEMENT_TIMEOUT, "write a WAL record", WRITE, &[]).await?;
         Ok(())
@@ -189,7 +190,10 @@ impl Rewind<'_> {
             .arg(dir)
             .arg("--no-sync")
             .arg("--progress")
-            .env("PGOPTIONS", self.postgres.version().without_timeouts());
+            .env(
+                "PGOPTIONS",
+                Rights::Ordinary.options(None) + &self.postgres.version().without_timeouts(),
+            );
         let setup = self.postgres.setup();
         let program = setup
             .with_connection(program, "--source-server", Remote::Rewind, self.from)

@@ -4,19 +4,20 @@ use super::InstanceKind;
 use crate::run::Program;
 use crate::server::shared_memory;
 use crate::sql::connections::Connection;
-use crate::sql::session::refused;
+use crate::sql::routes::socket_path;
+use crate::sql::session::with_timeout;
+use crate::sql::startup::{Encoding, Startup};
 use crate::{Postgres, PostgresError, files};
+use matriarch_base::sql::Rights;
 use nix::sys::signal::{SIGINT, kill};
 use nix::unistd::Pid;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
 /// Without TCP, it only names the socket, which is in a directory of its own.
 pub(crate) const PORT: u16 = 5432;
-/// Overrides what roles and databases set. As a replica, the session fires no triggers.
-const SESSION: &str = "-c role=none -c default_transaction_read_only=off -c session_replication_role=replica \
-     -c search_path=pg_catalog -c local_preload_libraries=";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A private instance; it need not be running.
@@ -125,20 +126,34 @@ impl PrivateServer {
     }
 
     /// Connects to the running server as the superuser.
-    pub(crate) async fn connect(&self, database: &str) -> Result<Connection, PostgresError> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host_path(&self.socket_dir)
-            .port(self.port)
-            .user(&self.postgres.setup().superuser.username)
-            .dbname(database)
-            // Data from the time of an upgrade has a frozen schema for all other names.
-            .application_name("matriarch")
-            .options(format!("{SESSION}{}", self.postgres.version().without_timeouts()))
-            .connect_timeout(CONNECT_TIMEOUT);
-        let connected = config.connect(tokio_postgres::NoTls).await;
-        connected
-            .map(Connection::spawn)
-            .map_err(refused("connect to the temporary server"))
+    pub(crate) async fn connect(&self, database: impl AsRef<[u8]>) -> Result<Connection, PostgresError> {
+        self.connect_in(database.as_ref(), Encoding::Bytes).await
+    }
+
+    /// Does the same with this encoding.
+    pub(crate) async fn connect_in(
+        &self,
+        database: &[u8],
+        encoding: Encoding,
+    ) -> Result<Connection, PostgresError> {
+        let options = Rights::Superuser.options(Some(self.postgres.version().major));
+        let startup = Startup {
+            user: &self.postgres.setup().superuser.username,
+            password: None,
+            database,
+            encoding,
+            // As a replica, the session fires no triggers.
+            options: &format!("{options} -c session_replication_role=replica"),
+        };
+        let log_in = async {
+            let stream = UnixStream::connect(socket_path(&self.socket_dir, self.port)).await?;
+            startup.log_in(stream).await
+        };
+        let work = async {
+            log_in
+                .await
+                .map_err(|failure| failure.refusal("connect to the temporary server"))
+        };
+        with_timeout("connecting to the temporary server", CONNECT_TIMEOUT, work).await
     }
 }

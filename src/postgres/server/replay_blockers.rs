@@ -4,7 +4,8 @@
 //! A blocked startup process does not read the configuration again, so lowering `max_standby_streaming_delay` would not
 //! end a wait that has begun, and a new `primary_conninfo` has no effect until it has ended.
 
-use crate::sql::session::{PROBE_TIMEOUT, refused, with_timeout};
+use crate::sql::session::{PROBE_TIMEOUT, with_timeout};
+use crate::sql::values;
 use crate::{PostgresError, Session};
 
 /// Terminates the sessions that the startup process waits for. PostgreSQL names the holders of a lock only; for the other
@@ -17,7 +18,7 @@ readers AS MATERIALIZED (
     WHEN s.wait_event_type = 'Lock' THEN r.pid IN (
       SELECT h.pid FROM pg_catalog.pg_locks w JOIN pg_catalog.pg_locks h USING (locktype, database, relation)
       WHERE w.pid = s.pid AND NOT w.granted AND h.granted)
-    WHEN r.application_name = pg_catalog.current_setting('application_name') THEN false
+    WHEN r.application_name = pg_catalog.current_setting('application_name') AND pg_catalog.pg_get_userbyid(r.usesysid) = session_user THEN false
     WHEN s.wait_event = 'RecoveryConflictTablespace' THEN r.xact_start IS NOT NULL
     WHEN s.wait_event IN ('RecoveryConflictSnapshot', 'BufferPin', 'BufferCleanup') THEN r.backend_xmin IS NOT NULL
   END)
@@ -53,7 +54,6 @@ impl Session {
     async fn pids(&self, what: &'static str, sql: &str) -> Result<Vec<i32>, PostgresError> {
         let reading = self.connections.rows(what, sql, &[]);
         let rows = with_timeout(&format!("the statement to {what}"), PROBE_TIMEOUT, reading).await?;
-        let pids: Result<_, _> = rows.iter().map(|row| row.try_get(0)).collect();
-        pids.map_err(refused(what))
+        values::column(what, &rows)
     }
 }

@@ -14,6 +14,7 @@ use crate::server::processes::children;
 use crate::sql::connections::query;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::sql::values::{self, text};
 use crate::{Postgres, PostgresError, Slots, files};
 use matriarch_core::cluster::{Endpoint, Lsn};
 use nix::sys::signal::{Signal, kill};
@@ -36,7 +37,7 @@ const FLUSH_POLL: Duration = Duration::from_millis(20);
 const SHOW: &str = "list the replication slots";
 const KEEP_RECORD: &str = "update the record of logical replication slots";
 
-/// Reads the slots named in `$1` for [`places`]. Older versions lack some of the columns.
+/// Reads the slots named in `$1` for [`place`]. Older versions lack some of the columns.
 const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
          confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
          (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
@@ -98,7 +99,7 @@ impl Slots {
         const INTENT: &str = "SELECT $1 || '.' || pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
         let origin = format!("{ORIGIN}{name}");
         let records = self.connections.rows(KEEP_RECORD, RECORDS, &[&origin]).await?;
-        let records: Vec<String> = records.iter().map(|row| row.get(0)).collect();
+        let records = values::texts(KEEP_RECORD, &records)?;
         let has_existed = records.contains(&origin);
         let mut oldest_xid = None;
         let state = match self.places(&[name.to_owned()]).await?.get(name) {
@@ -109,7 +110,7 @@ impl Slots {
             None if has_existed => LogicalSlotState::Lost,
             None => {
                 let intent = self.connections.rows(KEEP_RECORD, INTENT, &[&origin]).await?;
-                let intent: String = intent.first().map(|row| row.get(0)).unwrap_or_default();
+                let intent = values::texts(KEEP_RECORD, &intent)?.concat();
                 if records.iter().any(|record| *record != intent) {
                     LogicalSlotState::Lost
                 } else {
@@ -235,14 +236,14 @@ impl Slots {
         let timeout = 6 * STATEMENT_TIMEOUT;
         let connecting = self.connections.connect_to(database);
         let rows = query(connecting, timeout, what, &create, &[&name, &plugin]).await?;
-        Ok(rows.first().map(|row| row.get(0)))
+        Ok(values::column(what, &rows)?.pop())
     }
 
     /// The logical slots that have lost WAL or catalog rows that they need.
     pub async fn invalidated(&self) -> Result<Vec<String>, PostgresError> {
         const LOST: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND wal_status = 'lost'";
         let rows = self.connections.rows(SHOW, LOST, &[]).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        values::texts(SHOW, &rows)
     }
 
     /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
@@ -254,7 +255,11 @@ impl Slots {
 
     /// Where these slots of the local server stand.
     pub async fn places(&self, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-        Ok(places(&self.connections.rows(SHOW, PLACES, &[&names]).await?))
+        values::each(
+            SHOW,
+            &self.connections.rows(SHOW, PLACES, &[&names]).await?,
+            place,
+        )
     }
 
     /// Advances a logical slot on a standby, which connects to the slot's database for that.
@@ -289,10 +294,8 @@ impl Slots {
         const SYNCED: &str = "SELECT pg_catalog.current_setting('sync_replication_slots')::bool, \
              ARRAY(SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE synced)";
         let rows = self.connections.rows(SHOW, SYNCED, &[]).await?;
-        Ok(rows
-            .first()
-            .map(|row| (row.get(0), row.get(1)))
-            .unwrap_or_default())
+        let mut found: Vec<_> = values::each(SHOW, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
+        Ok(found.pop().unwrap_or_default())
     }
 
     /// Drops logical slots that a standby has kept from its time as primary, except those that `keeps` names: they would keep WAL for
@@ -310,9 +313,12 @@ impl Slots {
                AND NOT coalesce((pg_catalog.to_jsonb(slot)->>'synced')::bool, false) \
                AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn OR pg_catalog.to_jsonb(slot)->>'failover' = 'true')";
         let end = end.map(|end| end.to_string());
-        let mut rows = self.connections.rows(SHOW, LEFT, &[&end]).await?;
-        rows.retain(|row| !keeps(row.get(0), row.get(1), row.get(2)));
-        let left: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+        let rows = self.connections.rows(SHOW, LEFT, &[&end]).await?;
+        let mut slots: Vec<_> = values::each(SHOW, &rows, |row| {
+            Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?])
+        })?;
+        slots.retain(|[name, database, plugin]| !keeps(name, database, plugin));
+        let left: Vec<String> = slots.into_iter().map(|[name, ..]| name).collect();
         if !left.is_empty() {
             tracing::warn!(
                 "dropping logical replication slots {}, left over from when this standby was primary. \
@@ -359,7 +365,7 @@ impl Postgres {
         let connecting = connect_to_member(self.setup(), primary);
         let what = "list the replication slots of the primary";
         let rows = query(connecting, STATEMENT_TIMEOUT, what, PLACES, &[&names]).await?;
-        Ok(places(&rows))
+        values::each(what, &rows, place)
     }
 
     /// The files of these logical slots of the primary at this address.
@@ -374,8 +380,9 @@ impl Postgres {
         let connecting = connect_to_member(self.setup(), primary);
         let what = "read the replication slot state files of the primary";
         let rows = query(connecting, STATEMENT_TIMEOUT, what, READ, &[&names]).await?;
-        let file = |row: &Row| (row.get(0), without_synced(row.get(1)));
-        Ok(rows.iter().map(file).collect())
+        values::each(what, &rows, |row| {
+            Ok((row.try_get(0)?, without_synced(row.try_get(1)?)))
+        })
     }
 }
 
@@ -451,22 +458,19 @@ fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
     state
 }
 
-/// Parses the rows of [`PLACES`].
-fn places(rows: &[Row]) -> SlotPlaces {
-    let lsn = |text: Option<String>| text.and_then(|text| text.parse().ok());
-    let place = |row: &Row| {
-        let xmin: Option<String> = row.get(4);
-        let place = SlotPlace {
-            fails_over: row.get(5),
-            is_synced: row.get(6),
-            is_invalid: row.get(1),
-            is_ahead: row.get(7),
-            definition: row.get(8),
-            restart: lsn(row.get(2)),
-            confirmed: lsn(row.get(3)),
-            catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),
-        };
-        (row.get(0), place)
+/// Parses a row of [`PLACES`].
+fn place(row: &Row) -> Result<(String, SlotPlace), tokio_postgres::Error> {
+    let lsn = |text: Option<&str>| text.and_then(|text| text.parse().ok());
+    let xmin: Option<&str> = row.try_get(4)?;
+    let place = SlotPlace {
+        fails_over: row.try_get(5)?,
+        is_synced: row.try_get(6)?,
+        is_invalid: row.try_get(1)?,
+        is_ahead: row.try_get(7)?,
+        definition: text(row, 8)?,
+        restart: lsn(row.try_get(2)?),
+        confirmed: lsn(row.try_get(3)?),
+        catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),
     };
-    rows.iter().map(place).collect()
+    Ok((row.try_get(0)?, place))
 }

@@ -1,9 +1,10 @@
 //! Connections to the local server, each opened over the first route that works.
 
 use super::probe::{self, Loaded};
-use super::routes::{Route, routes};
+use super::routes::{ConnectError, Route, routes};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::spare_connections::{Purpose, SpareConnections};
+use super::startup::Encoding;
 use crate::{Postgres, PostgresError, Probe};
 use matriarch_base::task::OwnedTask;
 use std::borrow::Borrow;
@@ -30,6 +31,8 @@ pub(crate) type Parameters<'a> = [&'a (dyn ToSql + Sync)];
 pub struct Connections {
     /// The data directory of the server, which identifies it.
     pub(super) data_dir: PathBuf,
+    /// The usual database.
+    pub(crate) database: String,
     /// The routes to the server, the preferred one first.
     pub(super) routes: RwLock<Vec<Route>>,
     pub(super) spares: Mutex<SpareConnections>,
@@ -45,6 +48,7 @@ impl Connections {
     pub(crate) fn new(postgres: &Postgres) -> Self {
         Self {
             data_dir: postgres.data_dir().to_owned(),
+            database: postgres.setup().database.clone(),
             routes: RwLock::new(routes(postgres.setup(), postgres.owner())),
             spares: Mutex::default(),
             idle: Mutex::default(),
@@ -104,10 +108,16 @@ impl Connections {
         with_timeout(&format!("the statement to {what}"), STATEMENT_TIMEOUT, work).await
     }
 
-    /// A connection to another database than the usual one.
+    /// A connection to any database, which converts text to UTF-8.
     pub async fn connect_to(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
         self.reuse(database, || async {
-            self.log_in_to(database).await.map(Arc::new)
+            let connected = self.log_in_to(database.as_bytes(), Encoding::Utf8).await;
+            connected
+                .map(Arc::new)
+                .map_err(|(at, failure)| PostgresError::LogIn {
+                    at,
+                    why: format!("database {database}: {}", failure.why),
+                })
         })
         .await
     }
@@ -149,23 +159,34 @@ impl Connections {
         Ok(new)
     }
 
-    async fn log_in_to(&self, database: &str) -> Result<Connection, PostgresError> {
+    /// A new connection to any database. The error is that of a route which has reached the server, if there is one, with its address.
+    pub(super) async fn log_in_to(
+        &self,
+        database: &[u8],
+        encoding: Encoding,
+    ) -> Result<Connection, (String, ConnectError)> {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut last = (
-            String::new(),
-            "the server has no listen address or socket".to_owned(),
-        );
+        let mut failures = Vec::new();
         for route in &routes {
-            match route.to_database(database).connect(&self.data_dir).await {
+            match Box::pin(route.connect(&self.data_dir, database, encoding)).await {
                 Ok(connection) => return Ok(connection),
-                Err(failure) => last = (route.at.clone(), failure.why),
+                Err(failure) => failures.push((route.at(), failure)),
             }
         }
-        let (at, why) = last;
-        Err(PostgresError::LogIn {
-            at,
-            why: format!("database {database}: {why}"),
-        })
+        let telling = failures
+            .into_iter()
+            .max_by_key(|(_, failure)| (failure.is_server_error(), failure.code.is_some()));
+        Err(telling.unwrap_or_else(|| {
+            (
+                String::new(),
+                "the server has no listen address or socket".to_owned().into(),
+            )
+        }))
+    }
+
+    /// Connects to the usual database over this route.
+    pub(super) async fn connect_over(&self, route: &Route) -> Result<Connection, ConnectError> {
+        Box::pin(route.connect(&self.data_dir, self.database.as_bytes(), Encoding::Bytes)).await
     }
 
     /// Opens a new connection over the first route that works: pg_hba.conf may reject one route and accept the next, and the
@@ -174,9 +195,9 @@ impl Connections {
         let mut failed: Option<(u8, PostgresError)> = None;
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         for route in &routes {
-            let (at, failure) = match Box::pin(route.connect(&self.data_dir)).await {
+            let (at, failure) = match self.connect_over(route).await {
                 Ok(connection) => return Ok(OpenConnection::new(Arc::new(connection), false)),
-                Err(failure) => (route.at.clone(), failure),
+                Err(failure) => (route.at(), failure),
             };
             let why = failure.why;
             // The most informative error wins: another server at the address, then a rejected login, then no server at all.
@@ -237,6 +258,16 @@ impl Connection {
     /// Runs statements that take no parameters.
     pub(crate) async fn run(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
         self.batch_execute(sql).await.map_err(refused(what))
+    }
+
+    /// Runs statements that contain the verifier of a password, in one transaction. They appear neither in `pg_stat_activity` nor, if they
+    /// fail, in the server's log; the settings of the session keep them out of everything else.
+    pub(crate) async fn run_secret(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
+        const BEGIN: &str = "BEGIN; SET LOCAL track_activities = off; SET LOCAL log_min_messages = panic";
+        self.run(what, BEGIN).await?;
+        let done = self.run(what, sql).await;
+        // After an error, this rolls back.
+        done.and(self.run(what, "COMMIT").await)
     }
 
     /// The value that a query of one row and one column returns.

@@ -2,6 +2,7 @@
 
 use super::connections::Parameters;
 use super::session::with_timeout;
+use super::{IS_OURS, values};
 use crate::server::processes::children;
 use crate::{PostgresError, Session};
 use matriarch_base::clock;
@@ -24,13 +25,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 const LOGIN_WAIT_MS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Counts the clients that are in a transaction or are beginning one; the proxies' connections named `$2`, a name that an ordinary
-/// user could take too; and the proxies' work in progress: connections named `$1`, and running queries that begin with `$3`.
-const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%'), \
-     count(*) FILTER (WHERE application_name = $2 AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE')), \
-     count(*) FILTER (WHERE application_name = $1 OR state <> 'idle' AND pg_catalog.starts_with(query, $3)) \
-     FROM pg_catalog.pg_stat_get_activity(NULL) \
-     WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()";
+/// Counts the clients that are in a transaction or are beginning one; the proxies' connections named `$2`; and the proxies' work in
+/// progress: connections named `$1`, and running queries that begin with `$3`.
+fn busy_clients() -> String {
+    format!(
+        "SELECT count(*) FILTER (WHERE state <> 'idle' AND NOT {IS_OURS}), count(*) FILTER (WHERE application_name = $2 AND {IS_OURS}), \
+         count(*) FILTER (WHERE application_name = $1 OR state <> 'idle' AND pg_catalog.starts_with(query, $3)) \
+         FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()"
+    )
+}
 
 impl Session {
     /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id, and
@@ -44,9 +47,11 @@ impl Session {
             let mut drain = Drain::new(clock::now(), proxies);
             loop {
                 let names: &Parameters<'_> = &[&SCAN_APPLICATION, &DRAINED_APPLICATION, &AWAITED_QUERY];
-                let rows = self.connections.rows(what, BUSY_CLIENTS, names).await?;
-                let [at_work, drained, awaited]: [i64; 3] =
-                    [0, 1, 2].map(|column| rows.iter().map(|row| row.get::<_, i64>(column)).sum());
+                let rows = self.connections.rows(what, &busy_clients(), names).await?;
+                let mut counts: Vec<[i64; 3]> = values::each(what, &rows, |row| {
+                    Ok([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?])
+                })?;
+                let [at_work, drained, awaited] = counts.pop().unwrap_or_default();
                 let is_logging_in = || postmaster.is_some_and(is_login_in_progress);
                 if drain.is_over([at_work, drained, awaited], is_logging_in, clock::now()) {
                     if at_work > 0 {
@@ -85,7 +90,7 @@ impl Drain {
         }
     }
 
-    /// Whether the wait is over, given the counts of [`BUSY_CLIENTS`] at `now`.
+    /// Whether the wait is over, given the counts of [`busy_clients`] at `now`.
     fn is_over(
         &mut self,
         [at_work, drained, awaited]: [i64; 3],

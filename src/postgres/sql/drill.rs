@@ -3,7 +3,9 @@
 use super::connections::Connection;
 use super::routes::connect_to;
 use super::session::{refused, with_timeout};
+use super::values;
 use crate::{Postgres, PostgresError, Session};
+use matriarch_base::sql::Rights;
 use matriarch_core::cluster::Endpoint;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -29,7 +31,9 @@ impl Postgres {
         let setup = self.setup();
         let connect = async {
             match primary {
-                Some(at) => connect_to(setup, &setup.superuser, at).await.map(Arc::new),
+                Some(at) => connect_to(setup, &setup.superuser, Rights::Superuser, at)
+                    .await
+                    .map(Arc::new),
                 None => Session::new(self).connections.connect_to(&setup.database).await,
             }
         };
@@ -65,7 +69,7 @@ impl DrillSetup {
     async fn names(&self, what: &'static str, sql: &str) -> Result<Vec<String>, PostgresError> {
         let rows = async { self.0.query(sql, &[]).await.map_err(refused(what)) };
         let rows = with_timeout(what, DEADLINE, rows).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        values::texts(what, &rows)
     }
 
     /// The logical slots that PostgreSQL itself does not keep on the standbys.
@@ -93,11 +97,12 @@ impl DrillSetup {
             .names(WHAT, "SELECT (now() + interval '2 hours')::text")
             .await?
             .concat();
+        let role = format!(
+            "CREATE ROLE {name} LOGIN PASSWORD {verifier} VALID UNTIL {}; COMMENT ON ROLE {name} IS '{MARK}'",
+            escape_literal(&until)
+        );
+        with_timeout(WHAT, DEADLINE, self.0.run_secret(WHAT, &role)).await?;
         for sql in [
-            format!(
-                "CREATE ROLE {name} LOGIN PASSWORD {verifier} VALID UNTIL {}; COMMENT ON ROLE {name} IS '{MARK}'",
-                escape_literal(&until)
-            ),
             format!("CREATE DATABASE {name} OWNER {name} TEMPLATE template0"),
             format!("REVOKE ALL ON DATABASE {name} FROM PUBLIC"),
         ] {

@@ -7,7 +7,8 @@
 
 use crate::files::{self, is_same_path};
 use crate::server::processes::stat;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use tokio::net::UnixStream;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
@@ -15,9 +16,19 @@ const WHO: &str = "SELECT pg_catalog.pg_backend_pid(), pg_catalog.current_settin
 
 /// The process id of the postmaster, from postmaster.pid in the data directory.
 pub(crate) async fn postmaster(data_dir: &Path) -> Option<i32> {
-    let path = data_dir.join("postmaster.pid");
+    first_number(data_dir.join("postmaster.pid"))
+        .await
+        .filter(|pid| *pid > 0)
+}
+
+/// The major version of the server. The installed binaries may be of another while an upgrade exchanges the directories.
+pub(super) async fn major(data_dir: &Path) -> Option<u32> {
+    first_number(data_dir.join("PG_VERSION")).await
+}
+
+async fn first_number<T: FromStr>(path: PathBuf) -> Option<T> {
     let text = files::run_blocking(move || files::read(&path)).await.ok()??;
-    text.lines().next()?.trim().parse().ok().filter(|pid| *pid > 0)
+    text.lines().next()?.trim().parse().ok()
 }
 
 /// The process that listens on the socket; `None` if the kernel cannot name it here (another PID namespace).
@@ -36,8 +47,8 @@ pub(super) async fn verify_server(
         SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
     });
-    let backend = row.and_then(|row| row.get(0)?.parse().ok());
-    let dir = row.and_then(|row| row.get(1)).map(Path::new);
+    let backend = row.and_then(|row| row.try_get(0).ok()??.parse().ok());
+    let dir = row.and_then(|row| row.try_get(1).ok()?).map(Path::new);
     let parent = backend.and_then(|pid: i32| stat(pid).get(1)?.parse().ok());
     let is_ours = match (parent, dir) {
         (Some(parent), Some(dir)) => postmaster == Some(parent) && is_same_path(dir, data_dir),

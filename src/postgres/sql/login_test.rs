@@ -7,8 +7,6 @@ use matriarch_core::node::CheckResult;
 use std::sync::PoisonError;
 
 const IS_LOGGED: &str = "SELECT current_setting('log_connections') NOT IN ('off', '') OR current_setting('log_disconnections')::boolean";
-/// The SQLSTATE classes of system errors and internal errors. All others refuse a login for load, configuration or authentication.
-const SERVER_ERRORS: [&str; 2] = ["58", "XX"];
 
 impl Connections {
     /// Logs in once, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
@@ -16,7 +14,7 @@ impl Connections {
     pub async fn test_login(&self, postmaster: i32) -> CheckResult {
         let before = scheduling(postmaster);
         let (why, has_timed_out) =
-            match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes(None))).await {
+            match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes())).await {
                 Ok(CheckResult::NoAnswer(why)) => (why, false),
                 Ok(CheckResult::Error(why)) => {
                     return CheckResult::Error(format!("new connections to PostgreSQL fail: {why}"));
@@ -34,22 +32,15 @@ impl Connections {
         if after == before && after.as_ref().is_some_and(is_stuck) {
             CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned())
         } else {
-            // The client library takes the postmaster's report of a failed fork for a refusal of TLS.
-            let why = why.replace(
-                "server does not support TLS",
-                "the server could not start a process, or does not support TLS",
-            );
             CheckResult::Overloaded(format!("new connections to PostgreSQL fail: {why}"))
         }
     }
 
-    /// Logs in to this database, or to the usual one.
-    pub(super) async fn try_routes(&self, database: Option<&str>) -> CheckResult {
+    async fn try_routes(&self) -> CheckResult {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut result = CheckResult::NoAnswer("the server has no listen address or socket".to_owned());
         for route in &routes {
-            let route = database.map_or_else(|| route.clone(), |name| route.to_database(name));
-            let failure = match Box::pin(route.connect(&self.data_dir)).await {
+            let failure = match self.connect_over(route).await {
                 Ok(connection) => {
                     let is_logged = connection
                         .value("read the logging settings", IS_LOGGED, &[])
@@ -65,7 +56,7 @@ impl Connections {
                 Err(failure) => failure,
             };
             result = match failure.code {
-                Some(code) if SERVER_ERRORS.iter().any(|class| code.code().starts_with(class)) => {
+                Some(_) if failure.is_server_error() => {
                     return CheckResult::Error(failure.why);
                 }
                 // Another route may be admitted, and then meet an error.

@@ -2,6 +2,7 @@
 
 pub(super) mod connections;
 pub(super) mod conninfo;
+pub(super) mod databases;
 pub(super) mod drain;
 pub(super) mod drill;
 pub(super) mod identity;
@@ -15,3 +16,9 @@ pub(super) mod roles;
 pub(super) mod routes;
 pub(super) mod session;
 pub(super) mod spare_connections;
+pub(super) mod startup;
+pub(super) mod values;
+
+/// Whether a row of `pg_stat_activity` is a session of the daemon or a proxy. Any role can take their names.
+pub(crate) const IS_OURS: &str =
+    "(application_name LIKE 'matriarch%' AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE'))";

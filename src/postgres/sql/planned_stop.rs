@@ -1,6 +1,7 @@
 //! Finds and ends what would prolong the pause of a planned stop: long transactions, and WAL senders that the shutdown would wait for.
 
 use super::session::{STATEMENT_TIMEOUT, with_timeout};
+use super::{IS_OURS, values};
 use crate::{PostgresError, Session};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, MemberName, permanent};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 /// The sessions of clients whose transaction began more than `$1` ms ago. One that only waits for the standbys has committed.
 const LONG_TRANSACTIONS: &str = "FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'client backend' \
-    AND application_name NOT LIKE 'matriarch%' AND pid <> pg_catalog.pg_backend_pid() AND wait_event IS DISTINCT FROM 'SyncRep' \
+    AND pid <> pg_catalog.pg_backend_pid() AND wait_event IS DISTINCT FROM 'SyncRep' \
     AND xact_start < pg_catalog.clock_timestamp() - $1::bigint * interval '1 ms'";
 /// A transaction of this age is awaited while the primary serves, ms. A younger one can still end while the others are held.
 const AWAITED_MS: u64 = 300;
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Logical senders, and with a next primary `$1`, the others that have much left to send.
 const UNNEEDED_SENDERS: &str = "SELECT active_pid FROM pg_catalog.pg_get_replication_slots() WHERE slot_type = 'logical' AND active \
     UNION SELECT pid FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() USING (pid) \
-    WHERE CASE WHEN lower(application_name) <> lower($1) THEN pg_catalog.pg_current_wal_lsn() - flush_lsn > 64 << 20 END";
+    WHERE CASE WHEN lower(application_name COLLATE \"C\") <> lower($1::text COLLATE \"C\") THEN pg_catalog.pg_current_wal_lsn() - flush_lsn > 64 << 20 END";
 /// A stop does not wait longer for that list.
 const SENDERS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -65,14 +66,14 @@ impl Session {
     }
 
     async fn long_transactions(&self, columns: &str, ms: u64) -> Result<Vec<i32>, PostgresError> {
-        let sql = format!("SELECT {columns} {LONG_TRANSACTIONS}");
+        let sql = format!("SELECT {columns} {LONG_TRANSACTIONS} AND NOT {IS_OURS}");
         let work = async {
             self.connections
                 .rows("list the long transactions", &sql, &[&ms.cast_signed()])
                 .await
         };
         let rows = with_timeout("listing the long transactions", STATEMENT_TIMEOUT, work).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        values::column("list the long transactions", &rows)
     }
 
     /// The process ids of the WAL senders that a shutdown need not wait for; none if the server does not answer at once. `next` is the

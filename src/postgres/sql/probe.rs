@@ -1,5 +1,6 @@
 //! The state of a running server, read with one SQL statement.
 
+use super::values::{optional_text, text};
 use crate::{InForce, Probe};
 use matriarch_core::cluster::{Lsn, Timeline, WalSender};
 use tokio_postgres::Row;
@@ -37,7 +38,7 @@ SELECT s.standby,
   pg_catalog.current_setting('server_version_num')::bigint AS server_version,
   (SELECT system_identifier FROM pg_catalog.pg_control_system()) AS system_id,
   (SELECT coalesce(json_agg(json_build_array(pg_catalog.pg_get_userbyid(usesysid), application_name, host(client_addr), ws.state, sync_state,
-      sync_priority, flush_lsn::text, replay_lsn::text) ORDER BY application_name, pid), '[]')::text
+      sync_priority, flush_lsn::text, replay_lsn::text) ORDER BY application_name COLLATE \"C\", pid), '[]')::text
     FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() ws USING (pid)) AS walsenders,
   (SELECT json_object_agg(slot_name, json_build_object(
       'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
@@ -69,7 +70,7 @@ SELECT coalesce((SELECT setting FROM pg_catalog.pg_settings WHERE name = 'synchr
     ORDER BY seqno DESC LIMIT 1), 'on') AS commits,
   coalesce(json_agg(json_build_array(name, pg_catalog.current_setting(name), coalesce(
     (SELECT f.setting FROM pg_catalog.pg_file_settings f WHERE f.name = g.name ORDER BY f.seqno DESC LIMIT 1),
-    g.boot_val)) ORDER BY name), '[]')::text AS pending_restart
+    g.boot_val)) ORDER BY name COLLATE \"C\"), '[]')::text AS pending_restart
 FROM pg_catalog.pg_settings g WHERE pending_restart";
 
 /// A setting that waits for a restart: its name, its current value and its value after the restart.
@@ -100,8 +101,8 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
             .and_then(|text| text.parse().ok()))
     };
     // The statement above produces this JSON in exactly these shapes.
-    let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
-    let slots: Option<&str> = row.try_get("logical_slots")?;
+    let senders: Vec<SenderRow> = serde_json::from_str(&text(row, "walsenders")?).unwrap_or_default();
+    let slots = optional_text(row, "logical_slots")?;
     let number = |name: &str| row.try_get::<_, Option<i64>>(name);
     Ok(Probe {
         in_recovery: row.try_get("standby")?,
@@ -119,11 +120,11 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         awaits_wal: row.try_get("awaits_wal")?,
         wal_receiver: row.try_get("wal_receiver")?,
         logical_slots: slots
-            .and_then(|text| serde_json::from_str(text).ok())
+            .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default(),
         restores: row.try_get("restores")?,
         latest_end: lsn("latest_end")?,
-        sender_host: row.try_get("sender_host")?,
+        sender_host: optional_text(row, "sender_host")?,
         start_time: row.try_get("start_time")?,
         loaded_us: row.try_get("loaded_us")?,
         server_version: number("server_version")?
@@ -133,11 +134,11 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         walsenders: senders.into_iter().map(sender).collect(),
         pending_restart: loaded.pending,
         in_force: InForce {
-            names: row.try_get("names")?,
+            names: text(row, "names")?,
             commits: loaded.commits,
-            conninfo: row.try_get("conninfo")?,
+            conninfo: text(row, "conninfo")?,
             restarts: row.try_get("restarts")?,
-            cluster: row.try_get("cluster")?,
+            cluster: optional_text(row, "cluster")?,
             fsync: row.try_get("fsync")?,
             full_pages: row.try_get("full_pages")?,
         },
@@ -155,7 +156,7 @@ fn busy_ms(pid: i32) -> Option<u64> {
 
 pub(super) fn loaded(row: &Row) -> Result<Loaded, tokio_postgres::Error> {
     let rows: Vec<(String, Option<String>, Option<String>)> =
-        serde_json::from_str(row.try_get("pending_restart")?).unwrap_or_default();
+        serde_json::from_str(&text(row, "pending_restart")?).unwrap_or_default();
     let pending = rows
         .into_iter()
         .map(|(name, old, new)| (name, old.unwrap_or_default(), new.unwrap_or_default()))

@@ -1,7 +1,8 @@
 //! Proves on the primary that its synchronous standbys have all WAL that any former synchronous standby acknowledged.
 
 use super::connections::Connection;
-use super::session::{CHECKPOINT_TIMEOUT, parse_lsn, refused, with_timeout};
+use super::session::{CHECKPOINT_TIMEOUT, is_wraparound_stop, parse_lsn, refused, with_timeout};
+use super::values;
 use crate::{Connections, PostgresError, Proof, Session};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Lsn, Moment};
@@ -92,7 +93,6 @@ async fn attempt(
     connections: &Connections,
     mut ahead: Option<(String, Arc<Connection>)>,
 ) -> Result<(), PostgresError> {
-    const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
     let begun = clock::now();
     let live = loop {
         if let Some((names, live)) = ahead.take()
@@ -116,15 +116,28 @@ async fn attempt(
         live.run("perform a checkpoint", "CHECKPOINT").await?;
     }
     end_streams(&live, &proof.dropped).await?;
-    let mark = "SET synchronous_commit = local; \
-             SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
-    live.run("write a WAL record", mark).await?;
-    let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
-    let mark = parse_lsn("read the current WAL position", &position)?;
+    let mark = write_barrier(&live).await?;
     while count_flushed(&live, &proof.members, mark).await? < i64::from(proof.count) {
         pause(begun).await;
     }
     Ok(())
+}
+
+/// Writes a record, and returns a position that is not before its end.
+async fn write_barrier(live: &Connection) -> Result<Lsn, PostgresError> {
+    const WHAT: &str = "write a WAL record";
+    const COMMITTED: &str = "SET synchronous_commit = local; \
+        SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
+    const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
+    // It needs no transaction ID, but no commit flushes it: the standbys receive it only after a round of the WAL writer.
+    const UNCOMMITTED: &str =
+        "SELECT pg_catalog.pg_logical_emit_message(false, 'matriarch', 'synchronous standbys')::text";
+    let position = match live.batch_execute(COMMITTED).await {
+        Ok(()) => FLUSHED,
+        Err(why) if is_wraparound_stop(&why) => UNCOMMITTED,
+        Err(why) => return Err(refused(WHAT)(why)),
+    };
+    parse_lsn(WHAT, &live.value::<String>(WHAT, position, &[]).await?)
 }
 
 /// Sleeps for a twentieth of the time since `begun`, so that backing off prolongs a wait by 5 % at most.
@@ -140,15 +153,22 @@ async fn read_names(live: &Connection) -> Result<String, PostgresError> {
 
 /// How many of these standbys are streaming and have flushed WAL up to `mark`.
 async fn count_flushed(live: &Connection, members: &[String], mark: Lsn) -> Result<i64, PostgresError> {
-    const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
-         WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
-    let members: Vec<String> = members.iter().map(|name| name.to_lowercase()).collect();
+    const HAVE: &str = r#"SELECT count(DISTINCT name)
+        FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() sender USING (pid),
+          lower(application_name COLLATE "C") AS name
+        WHERE name = ANY($1) AND sender.state = 'streaming' AND flush_lsn >= $2::text::pg_lsn"#;
+    let members = folded(members);
     live.value(
         "read the WAL positions of the standbys",
         HAVE,
         &[&members, &mark.to_string()],
     )
     .await
+}
+
+/// Names as PostgreSQL compares them in `synchronous_standby_names`.
+fn folded(names: &[String]) -> Vec<String> {
+    names.iter().map(|name| name.to_ascii_lowercase()).collect()
 }
 
 /// Whether a new backend answers, even by rejecting the login.
@@ -162,11 +182,11 @@ async fn is_answered(connections: &Connections) -> bool {
 /// Sends SIGCONT to the WAL senders of these standbys. A suspended one neither exits nor times out, and keeps its slot forever.
 async fn continue_senders(live: &Connection, names: &[String]) -> Result<(), PostgresError> {
     const SQL: &str = "SELECT ARRAY(SELECT pid FROM pg_catalog.pg_stat_get_activity(NULL) \
-         WHERE backend_type = 'walsender' AND lower(application_name) = ANY($1))";
+         WHERE backend_type = 'walsender' AND lower(application_name COLLATE \"C\") = ANY($1))";
     if names.is_empty() {
         return Ok(());
     }
-    let names: Vec<String> = names.iter().map(|name| name.to_lowercase()).collect();
+    let names = folded(names);
     for pid in live
         .value::<Vec<i32>>("list the WAL senders", SQL, &[&names])
         .await?
@@ -181,16 +201,15 @@ async fn end_streams(live: &Connection, names: &[String]) -> Result<(), Postgres
     if names.is_empty() {
         return Ok(());
     }
-    const END: &str = "SELECT pid, pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_replication \
-         WHERE lower(application_name) = ANY($1)";
+    const END: &str = "SELECT pid, pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_activity(NULL) \
+         JOIN pg_catalog.pg_stat_get_wal_senders() USING (pid) WHERE lower(application_name COLLATE \"C\") = ANY($1)";
     const LEFT: &str = "SELECT count(*) FROM pg_catalog.pg_stat_get_activity(NULL) WHERE pid = ANY($1)";
-    let names: Vec<String> = names.iter().map(|name| name.to_lowercase()).collect();
+    let names = folded(names);
     let rows = live
         .query(END, &[&names])
         .await
         .map_err(refused("terminate a WAL sender"))?;
-    let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
-    let pids = pids.map_err(refused("terminate a WAL sender"))?;
+    let pids: Vec<i32> = values::column("terminate a WAL sender", &rows)?;
     let begun = clock::now();
     while live.value::<i64>("list the WAL senders", LEFT, &[&pids]).await? != 0 {
         pause(begun).await;

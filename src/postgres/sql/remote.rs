@@ -6,6 +6,7 @@ use crate::run::Program;
 use crate::sql::conninfo::Remote;
 use crate::wal::timelines::history_line;
 use crate::{Postgres, PostgresError};
+use matriarch_base::sql::Rights;
 use matriarch_core::cluster::{ClusterInfo, Endpoint, RewindSource, Timeline, WalEnd};
 use matriarch_core::decide::remote::RemoteServer;
 use std::time::Duration;
@@ -169,7 +170,9 @@ impl Postgres {
 }
 
 fn psql(commands: &[&str]) -> Program {
-    let program = Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"]);
+    let program = Program::new("psql", DEADLINE)
+        .args(["-XAtw", "-v", "ON_ERROR_STOP=1"])
+        .env("PGOPTIONS", Rights::Ordinary.options(None));
     commands
         .iter()
         .fold(program, |program, command| program.arg("-c").arg(command))

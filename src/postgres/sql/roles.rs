@@ -4,13 +4,11 @@ use super::connections::Connection;
 use super::session::with_timeout;
 use crate::{Login, Postgres, PostgresError, Session};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::password::{md5, scram_sha_256};
 use std::time::Duration;
 
 /// Timeout for all roles together.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Keeps passwords out of the server's log, and commits without waiting for a standby: there may be none yet.
-const QUIET: &str = "SET log_statement = 'none'; SET log_min_duration_statement = -1; SET log_duration = off; \
-    SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local'";
 /// The functions that pg_rewind calls on its source server.
 const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
@@ -41,8 +39,9 @@ impl Postgres {
         let superuser = &setup.superuser;
         let replication = &setup.replication;
         let rewind = &setup.rewind;
+        // There may be no standby yet.
         client
-            .run("disable logging of statements that contain passwords", QUIET)
+            .run("create roles", "SET synchronous_commit = local")
             .await?;
         ensure(client, superuser, "SUPERUSER LOGIN", new).await?;
         if replication.username != superuser.username {
@@ -87,7 +86,15 @@ async fn ensure(
     let verb = if exists { "ALTER" } else { "CREATE" };
     let role = escape_identifier(&login.username);
     let password = match &login.password {
-        Some(password) => format!(" PASSWORD {}", escape_literal(password)),
+        Some(password) => {
+            const USES_MD5: &str = "SELECT pg_catalog.current_setting('password_encryption') = 'md5'";
+            let verifier = if client.value(what, USES_MD5, &[]).await? {
+                md5(password.as_bytes(), &login.username)
+            } else {
+                scram_sha_256(password.as_bytes())
+            };
+            format!(" PASSWORD {}", escape_literal(&verifier))
+        }
         None => String::new(),
     };
     // In restored data, a password may have expired since.
@@ -99,5 +106,5 @@ async fn ensure(
         ""
     };
     let statement = format!("{verb} ROLE {role} WITH {attributes}{password}{limits}");
-    client.run(what, &statement).await
+    client.run_secret(what, &statement).await
 }

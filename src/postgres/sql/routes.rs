@@ -2,10 +2,11 @@
 
 use super::connections::Connection;
 use super::identity::{self, OtherServer};
-use super::session::{PROBE_TIMEOUT, error_message};
+use super::session::{PROBE_TIMEOUT, error_message, is_permanent};
+use super::startup::{APPLICATION, Encoding, Startup};
 use crate::files::Owner;
 use crate::{Login, PostgresError, Setup};
-use matriarch_base::sql::DISABLE_TIMEOUTS;
+use matriarch_base::sql::{DISABLE_TIMEOUTS, NO_CONVERSION, Rights};
 use matriarch_base::sys::as_effective_user;
 use matriarch_base::tls::client::{ClientIdentity, Verification, client_config};
 use matriarch_core::cluster::Endpoint;
@@ -14,39 +15,57 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, socket};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// The session has superuser rights: no user's function may replace a system function. Timeouts are enforced by the caller.
-const SETTINGS: &str = "-c role=none -c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off \
-    -c default_transaction_isolation=read\\ committed -c idle_in_transaction_session_timeout=0 -c local_preload_libraries=";
+/// The message with which a client asks for TLS.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 /// A way to connect to the local server.
 #[derive(Clone)]
 pub(super) struct Route {
-    config: Config,
-    /// The Unix socket; `None` connects over TCP.
-    socket: Option<PathBuf>,
+    login: Login,
+    /// An address, or the directory of the Unix socket.
+    host: String,
+    port: u16,
     /// The user to connect as if the daemon runs as root: the owner of the data directory, whom `peer` authentication
     /// accepts.
     owner: Option<u32>,
     /// The TLS configuration, or why it is unusable; `None` connects without TLS.
     tls: Option<Result<MakeRustlsConnect, ConnectError>>,
-    /// The address for error messages.
-    pub(crate) at: String,
+    requires_tls: bool,
 }
 
 /// The reason why a route does not work.
 #[derive(Clone)]
-pub(super) struct ConnectError {
+pub(crate) struct ConnectError {
     pub(crate) why: String,
     /// Another server answers at this address.
     pub(super) other_server: bool,
     /// The SQLSTATE if the local server rejected the connection.
     pub(crate) code: Option<SqlState>,
+}
+
+impl ConnectError {
+    /// The same as the error of the step `what`.
+    pub(crate) fn refusal(self, what: &'static str) -> PostgresError {
+        PostgresError::Refused {
+            what,
+            why: self.why,
+            is_permanent: self.code.as_ref().is_some_and(is_permanent),
+        }
+    }
+
+    /// Whether it is a system error or an internal error. All others refuse a login for load, configuration or authentication.
+    pub(super) fn is_server_error(&self) -> bool {
+        let class = self.code.as_ref().and_then(|code| code.code().get(..2));
+        matches!(class, Some("58" | "XX"))
+    }
 }
 
 impl From<String> for ConnectError {
@@ -59,50 +78,83 @@ impl From<String> for ConnectError {
     }
 }
 
+impl From<io::Error> for ConnectError {
+    fn from(why: io::Error) -> Self {
+        why.to_string().into()
+    }
+}
+
 impl Route {
-    /// The same way to another database.
-    pub(super) fn to_database(&self, database: &str) -> Self {
-        let mut route = self.clone();
-        route.config.dbname(database);
-        route
+    /// The address for error messages.
+    pub(super) fn at(&self) -> String {
+        format!("{}:{}", self.host, self.port)
     }
 
-    /// Connects to the server that runs in `data_dir`. Another server that answers receives nothing but, over TCP, the login
-    /// and one query.
-    pub(crate) async fn connect(&self, data_dir: &Path) -> Result<Connection, ConnectError> {
-        let postmaster = identity::postmaster(data_dir).await;
+    /// Connects to a database of the server that runs in `data_dir`. Another server that answers receives nothing but, over TCP, the
+    /// login and one query.
+    pub(super) async fn connect(
+        &self,
+        data_dir: &Path,
+        database: &[u8],
+        encoding: Encoding,
+    ) -> Result<Connection, ConnectError> {
+        let (postmaster, major) = tokio::join!(identity::postmaster(data_dir), identity::major(data_dir));
         let refusal = |other_server: &OtherServer| ConnectError {
             why: other_server.text(data_dir),
             other_server: true,
             code: None,
         };
-        let (connection, is_verified) = if let Some(socket) = &self.socket {
-            let stream = connect_as(socket, self.owner)
-                .await
-                .map_err(|why| why.to_string())?;
+        let startup = Startup {
+            user: &self.login.username,
+            password: self.login.password.as_deref(),
+            database,
+            encoding,
+            options: &Rights::Superuser.options(major),
+        };
+        let (connection, is_verified) = if self.host.starts_with('/') {
+            let stream = connect_as(&socket_path(Path::new(&self.host), self.port), self.owner).await?;
             let listener = identity::listener(&stream);
             if listener.is_some() && listener != postmaster {
                 return Err(refusal(&OtherServer(listener)));
             }
-            let connection = Connection::spawn(self.config.connect_raw(stream, NoTls).await?);
-            (connection, listener.is_some())
+            (startup.log_in(stream).await?, listener.is_some())
         } else {
-            (Box::pin(self.connect_tcp()).await?, false)
+            (Box::pin(self.connect_tcp(&startup)).await?, false)
         };
         if !is_verified {
             let proof = identity::verify_server(&connection, postmaster, data_dir).await;
             proof.map_err(|other_server| refusal(&other_server))?;
         }
-        connection.batch_execute(DISABLE_TIMEOUTS).await?;
         Ok(connection)
     }
 
-    async fn connect_tcp(&self) -> Result<Connection, ConnectError> {
-        Ok(match self.tls.clone() {
-            Some(tls) => Connection::spawn(self.config.connect(tls?).await?),
-            None => Connection::spawn(self.config.connect(NoTls).await?),
-        })
+    async fn connect_tcp(&self, startup: &Startup<'_>) -> Result<Connection, ConnectError> {
+        let tls = self.tls.clone().transpose()?;
+        let connecting = TcpStream::connect((self.host.as_str(), self.port));
+        let connected = tokio::time::timeout(PROBE_TIMEOUT, connecting).await;
+        let mut stream = connected.map_err(|_| "connection timed out".to_owned())??;
+        stream.set_nodelay(true)?;
+        let Some(mut tls) = tls else {
+            return startup.log_in(stream).await;
+        };
+        stream.write_all(&SSL_REQUEST).await?;
+        match stream.read_u8().await? {
+            b'S' => {
+                let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host);
+                let stream = tls.map_err(|why| why.to_string())?.connect(stream).await?;
+                Box::pin(startup.log_in(stream)).await
+            }
+            b'N' if self.requires_tls => Err("server does not support TLS".to_owned().into()),
+            b'N' => startup.log_in(stream).await,
+            // The postmaster reports a failed fork before it has read anything.
+            _ => Err("the server could not start a process".to_owned().into()),
+        }
     }
+}
+
+/// The Unix socket of a server.
+pub(crate) fn socket_path(dir: &Path, port: u16) -> PathBuf {
+    dir.join(format!(".s.PGSQL.{port}"))
 }
 
 impl From<Error> for ConnectError {
@@ -114,34 +166,30 @@ impl From<Error> for ConnectError {
     }
 }
 
-/// The parameters that all connections with this login have.
-fn config(setup: &Setup, login: &Login) -> Config {
-    let mut config = Config::new();
-    config
-        .user(&login.username)
-        .dbname(&setup.database)
-        .application_name("matriarch")
-        .connect_timeout(PROBE_TIMEOUT)
-        .options(SETTINGS);
-    if let Some(password) = &login.password {
-        config.password(password);
-    }
-    config
-}
-
 /// Connects to another member's server with the login of pg_rewind, which may read files there.
 pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Connection, PostgresError> {
-    connect_to(setup, &setup.rewind, at).await
+    connect_to(setup, &setup.rewind, Rights::Ordinary, at).await
 }
 
 /// Connects to a server over TCP, as libpq would.
 pub(super) async fn connect_to(
     setup: &Setup,
     login: &Login,
+    rights: Rights,
     at: &Endpoint,
 ) -> Result<Connection, PostgresError> {
-    let mut config = config(setup, login);
-    config.host(&at.host).port(at.port);
+    let mut config = Config::new();
+    config
+        .host(&at.host)
+        .port(at.port)
+        .user(&login.username)
+        .dbname(&setup.database)
+        .application_name(APPLICATION)
+        .connect_timeout(PROBE_TIMEOUT)
+        .options(rights.options(None));
+    if let Some(password) = &login.password {
+        config.password(password);
+    }
     // The driver would try several addresses one after another.
     let mut addresses = matriarch_resolver::known(&at.host);
     if addresses.len() > 1
@@ -156,14 +204,17 @@ pub(super) async fn connect_to(
     let mut last = String::new();
     for mode in modes(login) {
         config.ssl_mode(mode);
-        let route = Route {
-            config: config.clone(),
-            socket: None,
-            owner: None,
-            tls: (mode != SslMode::Disable).then(|| tls(login, verification(login))),
-            at: at.to_string(),
+        let attempt = async {
+            let connection = match mode {
+                SslMode::Disable => Connection::spawn(config.connect(NoTls).await?),
+                _ => Connection::spawn(config.connect(tls(login, verification(login))?).await?),
+            };
+            connection
+                .batch_execute(&format!("{NO_CONVERSION}; {DISABLE_TIMEOUTS}"))
+                .await?;
+            Ok::<_, ConnectError>(connection)
         };
-        match Box::pin(route.connect_tcp()).await {
+        match Box::pin(attempt).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => last = failure.why,
         }
@@ -202,18 +253,13 @@ async fn connect_as(path: &Path, owner: Option<u32>) -> io::Result<UnixStream> {
 /// All routes, the preferred one first. pg_hba.conf may reject one route (`peer`, `hostssl`) and accept the next. If the
 /// daemon runs as root, it first connects as the `owner` of the data directory, whom `peer` accepts.
 pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
-    let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, ConnectError>>| {
-        let mut config = config(setup, &setup.superuser);
-        config.host(host).port(setup.port).ssl_mode(mode);
-        let at = format!("{host}:{}", setup.port);
-        let dir = host.starts_with('/').then(|| Path::new(host));
-        Route {
-            config,
-            socket: dir.map(|dir| dir.join(format!(".s.PGSQL.{}", setup.port))),
-            owner: None,
-            tls,
-            at,
-        }
+    let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, ConnectError>>| Route {
+        login: setup.superuser.clone(),
+        host: host.to_owned(),
+        port: setup.port,
+        owner: None,
+        tls,
+        requires_tls: mode == SslMode::Require,
     };
     let mut found = Vec::new();
     let mut last = None;

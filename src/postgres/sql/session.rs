@@ -3,6 +3,7 @@
 
 use super::connections::OpenConnection;
 use super::spare_connections::Purpose;
+use super::values;
 use crate::{Connections, Postgres, PostgresError, Probe, Slots, stall};
 use matriarch_core::cluster::{Lsn, MemberName};
 use std::collections::BTreeMap;
@@ -149,11 +150,9 @@ impl Session {
         const ERROR: &str = "SELECT concat('PostgreSQL cannot load its configuration: ', sourcefile || ':' || sourceline || ': ', error) \
              FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_file_settings WHERE applied) \
              ORDER BY seqno LIMIT 1";
-        let rows = self
-            .connections
-            .rows("check the configuration files", ERROR, &[])
-            .await?;
-        Ok(rows.first().map(|row| row.get(0)))
+        let what = "check the configuration files";
+        let rows = self.connections.rows(what, ERROR, &[]).await?;
+        Ok(values::texts(what, &rows)?.pop())
     }
 
     /// Returns whether the load time has changed.
@@ -206,7 +205,8 @@ impl Session {
 
     /// Waits until this member streams from the local server, for one second at most.
     pub async fn await_stream(&self, member: &MemberName) -> Result<(), PostgresError> {
-        const STREAMS: &str = "SELECT FROM pg_catalog.pg_stat_replication WHERE lower(application_name) = lower($1) AND state = 'streaming'";
+        const STREAMS: &str = r#"SELECT FROM pg_catalog.pg_stat_replication
+            WHERE lower(application_name COLLATE "C") = lower($1::text COLLATE "C") AND state = 'streaming'"#;
         let work = async {
             let what = "list the WAL senders";
             let name = member.as_str();
@@ -226,11 +226,9 @@ impl Session {
     /// The `archive_command` in force; empty if `archive_library` replaces it.
     pub async fn archive_command(&self) -> Result<String, PostgresError> {
         const COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') WHERE coalesce(pg_catalog.current_setting('archive_library', true), '') = ''";
-        let rows = self
-            .connections
-            .rows("read archive_command", COMMAND, &[])
-            .await?;
-        Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
+        let what = "read archive_command";
+        let rows = self.connections.rows(what, COMMAND, &[]).await?;
+        Ok(values::texts(what, &rows)?.pop().unwrap_or_default())
     }
 
     /// The values of these numeric parameters; those that the server does not know are left out.
@@ -240,7 +238,12 @@ impl Session {
             .connections
             .rows("read the server parameters", VALUES, &[&names])
             .await?;
-        let pair = |row: &Row| Some((row.get(0), row.try_get::<_, &str>(1).ok()?.parse().ok()?));
+        let pair = |row: &Row| {
+            Some((
+                row.try_get(0).ok()?,
+                row.try_get::<_, &str>(1).ok()?.parse().ok()?,
+            ))
+        };
         Ok(rows.iter().filter_map(pair).collect())
     }
 
@@ -303,15 +306,22 @@ const PERMANENT: [&str; 12] = [
     "0A", "22", "23", "2B", "P0", "42501", "42601", "42809", "42883", "42P01", "42P17", "58P01",
 ];
 
+pub(super) fn is_permanent(code: &SqlState) -> bool {
+    PERMANENT.iter().any(|class| code.code().starts_with(class))
+}
+
 /// Returns a closure for `map_err` on SQL statements.
 pub(crate) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> PostgresError {
     move |why| PostgresError::Refused {
         what,
         why: error_message(&why),
-        is_permanent: why
-            .code()
-            .is_some_and(|code| PERMANENT.iter().any(|class| code.code().starts_with(class))),
+        is_permanent: why.code().is_some_and(is_permanent),
     }
+}
+
+/// Whether a statement that needs a transaction ID has failed because the server assigns none, to prevent wraparound.
+pub(crate) fn is_wraparound_stop(why: &tokio_postgres::Error) -> bool {
+    why.code() == Some(&SqlState::PROGRAM_LIMIT_EXCEEDED)
 }
 
 /// Parses a WAL position that the server returned for the statement `what`.

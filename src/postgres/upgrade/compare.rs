@@ -15,10 +15,8 @@ use std::time::Duration;
 
 const TABLES: &str = "SELECT format('%I.%I', schemaname, tablename) FROM pg_publication_tables \
      WHERE pubname = 'matriarch_upgrade' AND schemaname NOT IN ('information_schema', 'matriarch_upgrade') ORDER BY 1";
-/// Both servers write values the same way. The backend takes part in a parallel scan, so that its progress is visible.
-const SETTINGS: &str = "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
-     SET bytea_output = hex; SET array_nulls = on; SET xmloption = content; SET idle_in_transaction_session_timeout = 0; \
-     SET parallel_leader_participation = on";
+/// Both servers read values the same way. The backend takes part in a parallel scan, so that its progress is visible.
+const SETTINGS: &str = "SET array_nulls = on; SET xmloption = content; SET max_parallel_workers_per_gather = 2; SET parallel_leader_participation = on";
 /// Longest time for which the writers of a table wait for the target instance.
 const HELD: Duration = Duration::from_secs(1);
 /// Time that the target instance gets to catch up before that.
@@ -262,9 +260,12 @@ async fn is_same([first, second]: &[Arc<Connection>; 2], table: &str) -> Result<
         "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(ROW(r.*)::text COLLATE \"C\", 0)), 0) FROM ONLY {table} r"
     );
     let work = async {
-        let sums = tokio::try_join!(first.query_one(&sql, &[]), second.query_one(&sql, &[]));
-        let (first, second) = sums.map_err(refused("compute a table checksum"))?;
-        Ok(first.get::<_, &str>(0) == second.get::<_, &str>(0))
+        let what = "compute a table checksum";
+        let (first, second) = tokio::try_join!(
+            first.value::<String>(what, &sql, &[]),
+            second.value::<String>(what, &sql, &[])
+        )?;
+        Ok(first == second)
     };
     stall::watch_backends("compute a table checksum", &[first, second], work).await
 }

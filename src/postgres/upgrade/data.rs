@@ -1,6 +1,6 @@
 //! The files of a target instance: made by pg_upgrade, exchanged with the main instance's, removed.
 
-use super::rehearsal::{NO_SLOT_LIMIT, PGOPTIONS};
+use super::rehearsal::NO_SLOT_LIMIT;
 use super::{Contents, SHORT};
 use crate::datadir::contents::set_standby_signal;
 use crate::datadir::external_dirs::external_dirs;
@@ -12,6 +12,7 @@ use crate::wal::end::segment_name;
 use crate::wal::timelines::history_path;
 use crate::{Exchange, InstanceKind, Postgres, PostgresError, Purpose, SideDir, Tablespace, binaries, files};
 use matriarch_base::clock;
+use matriarch_base::sql::Rights;
 use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
 use tokio::sync::watch;
 
@@ -73,17 +74,16 @@ impl UpgradeData {
 
     /// The connection string of a server on this machine that follows the local one by logical replication, without a database.
     pub fn local_conninfo(&self) -> String {
-        // A subscriber asks for these itself only from version 15 on.
-        const OUTPUT: &str = "-c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3";
         let setup = self.postgres.setup();
         let host = routes::hosts(setup).into_iter().next().unwrap_or_default();
         let user = quoted(&setup.superuser.username);
         let host = quoted(&host);
         let passfile = quoted(&setup.pgpass.to_string_lossy());
         let port = setup.port;
+        let options = quoted(&Rights::Superuser.options(Some(self.postgres.version().major)));
         format!(
             "host={host} port={port} user={user} passfile={passfile} application_name=matriarch_upgrade \
-             options='{PGOPTIONS} {OUTPUT}'"
+             options={options}"
         )
     }
 
@@ -176,7 +176,7 @@ impl UpgradeData {
             .working_through(old.data_dir())
             .working_through(self.postgres.data_dir())
             .within(place)
-            .env("PGOPTIONS", PGOPTIONS)
+            .env("PGOPTIONS", Rights::Superuser.options(Some(old.version().major)))
             .arg("--link")
             .arg(format!("--jobs={jobs}"))
             .arg(format!("--username={}", setup.superuser.username))

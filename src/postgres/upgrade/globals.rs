@@ -171,7 +171,7 @@ impl Contents {
             .replace("GRANTOR", grantor)
             .replace("OMITTED", omitted)
             .replace("PARAMETERS", parameters);
-        let rows = self.session.run_sql(None, "list the roles", &sql, SHORT).await?;
+        let rows = self.shared_rows("list the roles", &sql).await?;
         let global = |row: Vec<String>| {
             let [name, create, set, remove] = <[String; 4]>::try_from(row).ok()?;
             Some((name, Global { create, set, remove }))
@@ -184,7 +184,7 @@ impl Contents {
         let sql = format!(
             "{NEUTRAL}; SELECT oid::text, quote_ident(rolname) FROM pg_authid WHERE rolname !~ '^pg_'"
         );
-        let rows = self.session.run_sql(None, "list the roles", &sql, SHORT).await?;
+        let rows = self.shared_rows("list the roles", &sql).await?;
         Ok(rows
             .into_iter()
             .filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into))
@@ -213,8 +213,7 @@ impl Contents {
             .map(|name| format!("CREATE ROLE {name}"))
             .collect();
         if !steps.is_empty() {
-            self.session
-                .run_sql(None, "create the new roles", &steps.join("; "), SHORT)
+            self.shared_rows("create the new roles", &steps.join("; "))
                 .await?;
         }
         Ok(!steps.is_empty())
@@ -229,14 +228,9 @@ impl Contents {
             return Ok(());
         }
         let work = async {
-            let live = self.session.connections.connect().await?;
-            // Passwords are in the statements.
-            let quiet = "BEGIN; SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
-                         SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1";
-            for step in [quiet, &steps.join("; "), "COMMIT"] {
-                live.client.run("apply the role changes", step).await?;
-            }
-            Ok(())
+            let connections = &self.session.connections;
+            let live = connections.connect_to(&connections.database).await?;
+            live.run_secret("apply the role changes", &steps.join("; ")).await
         };
         with_timeout("copying roles to the other version", SHORT, work).await?;
         match wanted.mismatch(&self.globals(older).await?) {

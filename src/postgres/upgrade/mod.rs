@@ -30,8 +30,9 @@ pub use operator_files::OperatorFiles;
 pub use replication::{Begin, SkippedChange, WorkerError};
 pub use schema::Schemas;
 
-use super::sql::connections::Connection;
+use super::sql::connections::{Connection, query};
 use super::sql::session::{refused, with_timeout};
+use super::sql::values;
 use super::{PostgresError, Session, stall};
 use futures_util::future::try_join_all;
 use std::sync::Arc;
@@ -47,10 +48,9 @@ const LONG: Duration = Duration::from_secs(3_600);
 
 /// Begins a transaction's statements: the users' triggers and event triggers must not write because of them.
 const QUIET: &str = "SET LOCAL session_replication_role = replica";
-/// Begins a transaction whose output must not depend on the settings of its database, or on which words are key words in this version.
-const NEUTRAL: &str = "SET LOCAL jit = off; SET LOCAL search_path = pg_catalog; SET LOCAL quote_all_identifiers = on; SET LOCAL bytea_output = hex; \
-     SET LOCAL TimeZone = UTC; SET LOCAL DateStyle = ISO; SET LOCAL IntervalStyle = postgres; SET LOCAL extra_float_digits = 3; \
-     SET LOCAL lc_monetary = 'C'; SET LOCAL standard_conforming_strings = on";
+/// Begins a transaction whose output must not depend on the locale of its database, or on which words are key words in this version.
+const NEUTRAL: &str =
+    "SET LOCAL search_path = pg_catalog; SET LOCAL quote_all_identifiers = on; SET LOCAL lc_monetary = 'C'";
 /// In how many databases statements run at a time.
 const AT_ONCE: usize = 4;
 
@@ -89,16 +89,16 @@ fn unquoted(text: &str) -> String {
 }
 
 /// The rows of a result as text, with NULL as an empty string.
-fn rows_of(messages: &[SimpleQueryMessage]) -> Vec<Vec<String>> {
-    let row = |message: &SimpleQueryMessage| match message {
-        SimpleQueryMessage::Row(row) => Some(
-            (0..row.len())
-                .map(|at| row.get(at).unwrap_or_default().to_owned())
-                .collect(),
-        ),
-        _ => None,
-    };
-    messages.iter().filter_map(row).collect()
+fn rows_of(what: &'static str, messages: &[SimpleQueryMessage]) -> Result<Vec<Vec<String>>, PostgresError> {
+    let mut rows = Vec::new();
+    for message in messages {
+        if let SimpleQueryMessage::Row(row) = message {
+            let value = |at| row.try_get(at).map(|text| text.unwrap_or_default().to_owned());
+            let values: Result<_, _> = (0..row.len()).map(value).collect();
+            rows.push(values.map_err(refused(what))?);
+        }
+    }
+    Ok(rows)
 }
 
 /// A database: its number and name.
@@ -115,7 +115,7 @@ impl Session {
     ) -> Result<Vec<Vec<String>>, PostgresError> {
         let work = async {
             let live = self.connect(database).await?;
-            Ok(rows_of(&live.simple_query(sql).await.map_err(refused(what))?))
+            rows_of(what, &live.simple_query(sql).await.map_err(refused(what))?)
         };
         with_timeout(what, timeout, work).await
     }
@@ -129,7 +129,7 @@ impl Session {
     ) -> Result<Vec<Vec<String>>, PostgresError> {
         let live = with_timeout(what, SHORT, Box::pin(self.connect(database))).await?;
         let work = async { live.simple_query(sql).await.map_err(refused(what)) };
-        Ok(rows_of(&stall::watch_backends(what, &[&live], work).await?))
+        rows_of(what, &stall::watch_backends(what, &[&live], work).await?)
     }
 
     async fn connect(&self, database: Option<&str>) -> Result<Arc<Connection>, PostgresError> {
@@ -168,19 +168,39 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Every database that clients can use; last the one that this daemon uses.
+    /// Every database that clients can use; last the one that this daemon uses. One whose name is not UTF-8 is left out.
     pub async fn databases(&self) -> Result<Vec<Database>, PostgresError> {
-        const SQL: &str = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datname <> 'template1' \
+        let all = self.database_names().await?.into_iter();
+        Ok(all
+            .filter_map(|(oid, name)| Some((oid, String::from_utf8(name).ok()?)))
+            .collect())
+    }
+
+    async fn database_names(&self) -> Result<Vec<(u32, Vec<u8>)>, PostgresError> {
+        const WHAT: &str = "list the databases";
+        const SQL: &str = "SELECT oid, textsend(datname) FROM pg_database WHERE datallowconn AND datname <> 'template1' \
              ORDER BY datname = current_database(), oid";
-        let rows = self
-            .session
-            .run_sql(None, "list the databases", SQL, SHORT)
-            .await?;
-        let database = |row: Vec<String>| {
-            let mut row = row.into_iter();
-            Some((row.next()?.parse().ok()?, row.next()?))
-        };
-        Ok(rows.into_iter().filter_map(database).collect())
+        let rows = query(self.session.connect(None), SHORT, WHAT, SQL, &[]).await?;
+        values::each(WHAT, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))
+    }
+
+    /// Why there must be no upgrade, if [`Self::databases`] leaves one out.
+    async fn unnamed_database(&self) -> Result<Option<String>, PostgresError> {
+        let mut all = self.database_names().await?.into_iter();
+        let found = all.find(|(_, name)| str::from_utf8(name).is_err());
+        Ok(found.map(|(oid, name)| {
+            format!(
+                "the name of database \"{}\" (OID {oid}) is not valid UTF-8. Hint: give it an ASCII name, from a database of the encoding \
+                 in which it was named",
+                name.escape_ascii()
+            )
+        }))
+    }
+
+    /// Runs statements in the usual database that return names of roles, which are taken to be in its encoding.
+    async fn shared_rows(&self, what: &'static str, sql: &str) -> Result<Vec<Vec<String>>, PostgresError> {
+        let usual = &self.session.connections.database;
+        self.session.run_sql(Some(usual), what, sql, SHORT).await
     }
 
     /// Collects statistics for the planner. A failure on a table is logged.

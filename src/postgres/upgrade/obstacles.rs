@@ -350,6 +350,7 @@ impl Contents {
         let databases = self.databases().await?;
         let applies = |check: &Check| check.in_place || !in_place;
         let mut found = Obstacles::default();
+        found.blocks.extend(self.unnamed_database().await?);
         for (weight, text) in self.find(&databases, applies).await? {
             match weight {
                 Severity::Note => found.notes.push(text),
@@ -362,7 +363,7 @@ impl Contents {
             .run_sql(
                 None,
                 "read the server parameters",
-                "SELECT DISTINCT lower(name) FROM pg_file_settings",
+                "SELECT DISTINCT lower(name COLLATE \"C\") FROM pg_file_settings",
                 SHORT,
             )
             .await?;
@@ -420,6 +421,9 @@ impl Contents {
 
     /// What has arisen since the upgrade began, and would be left behind.
     pub async fn left_behind(&self, databases: &[Database]) -> Result<Option<String>, PostgresError> {
+        if let Some(why) = self.unnamed_database().await? {
+            return Ok(Some(why));
+        }
         let found = self
             .find(databases, |check| check.weight == Severity::Stop)
             .await?;
@@ -450,12 +454,12 @@ impl Contents {
                     )
                 })
                 .collect();
-            let sql = format!("SET LOCAL jit = off; SELECT {}", names.join(", "));
-            let row = self
-                .session
-                .run_sql(database, "run the upgrade checks", &sql, SHORT)
-                .await?
-                .concat();
+            let sql = format!("SELECT {}", names.join(", "));
+            let what = "run the upgrade checks";
+            let row = match database {
+                Some(database) => self.column(database, what, &sql).await?,
+                None => self.shared_rows(what, &sql).await?.concat(),
+            };
             let subject = database
                 .map(|name| format!("database {name} has "))
                 .unwrap_or_default();

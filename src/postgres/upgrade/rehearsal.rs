@@ -5,13 +5,13 @@ use super::{Contents, LONG, QUIET, Schemas, UpgradeData, rows_of};
 use crate::private::server::{Ending, PORT, PrivateServer};
 use crate::run::Program;
 use crate::sql::session::{refused, with_timeout};
+use crate::sql::startup::Encoding;
+use crate::sql::values;
 use crate::{InstanceKind, Postgres, PostgresError, files};
+use matriarch_base::sql::Rights;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::error::SqlState;
 
-/// Overrides what roles and databases set, for PostgreSQL's binaries.
-pub(super) const PGOPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 \
-     -c default_transaction_read_only=off -c local_preload_libraries=";
 /// Before version 17.6, binary upgrade mode refuses a limit for slots.
 pub(super) const NO_SLOT_LIMIT: &str = "--max_slot_wal_keep_size=-1";
 /// Runs a query as the function's owner with the search path of a replication worker, and undoes its effects. Returns the error if a
@@ -23,23 +23,22 @@ const TRY: &str = "CREATE FUNCTION pg_temp.try(query text) RETURNS text LANGUAGE
 impl PrivateServer {
     /// Runs statements on a new connection, and returns the rows as text.
     pub(super) async fn rows(&self, database: &str, sql: &str) -> Result<Vec<Vec<String>>, PostgresError> {
-        let messages = self.connect(database).await?.simple_query(sql).await;
-        Ok(rows_of(&messages.map_err(refused("read the schema"))?))
+        let what = "read the schema";
+        let live = self.connect_in(database.as_bytes(), Encoding::Utf8).await?;
+        rows_of(what, &live.simple_query(sql).await.map_err(refused(what))?)
     }
 
     /// Creates its logical replication slots again, at the present end of its WAL.
     async fn renew_slots(&self) -> Result<(), PostgresError> {
-        const SQL: &str = "SELECT database::text, format('SELECT pg_drop_replication_slot(%L); SELECT pg_create_logical_replication_slot(%1$L, %L, \
+        const SQL: &str = "SELECT textsend(database), format('SELECT pg_drop_replication_slot(%L); SELECT pg_create_logical_replication_slot(%1$L, %L, \
              false, %L, %L)', slot_name, plugin, two_phase, failover) FROM pg_replication_slots WHERE slot_type = 'logical'";
         let what = "carry over the logical replication slots";
-        for row in self
-            .connect("template1")
-            .await?
-            .query(SQL, &[])
-            .await
-            .map_err(refused(what))?
-        {
-            self.connect(row.get(0)).await?.run(what, row.get(1)).await?;
+        let rows = self.connect("template1").await?.query(SQL, &[]).await;
+        let slots: Vec<(Vec<u8>, String)> = values::each(what, &rows.map_err(refused(what))?, |row| {
+            Ok((row.try_get(0)?, row.try_get(1)?))
+        })?;
+        for (database, statements) in slots {
+            self.connect(database).await?.run(what, &statements).await?;
         }
         Ok(())
     }
@@ -106,7 +105,8 @@ impl UpgradeData {
             ])
             .arg("--file")
             .arg(file);
-        binaries.run(dump.env("PGOPTIONS", PGOPTIONS)).await?;
+        binaries.run(dump).await?;
+        let options = &Rights::Superuser.options(Some(self.postgres.version().major));
         let restore = |server: PrivateServer| async move {
             let psql = Program::long("psql").working_through(&server.data_dir)
                 .args([
@@ -125,7 +125,7 @@ impl UpgradeData {
                 .arg("--command=UPDATE pg_catalog.pg_database d SET datfrozenxid = t.datfrozenxid, datminmxid = t.datminmxid \
                       FROM pg_catalog.pg_database t WHERE t.datname = 'template0'");
             binaries
-                .run(psql.env("PGOPTIONS", format!("{PGOPTIONS} -c client_min_messages=error")))
+                .run(psql.env("PGOPTIONS", format!("{options} -c client_min_messages=error")))
                 .await
         };
         self.run_privately(InstanceKind::UpgradeCopy, &["--fsync=off"], restore)
@@ -191,11 +191,10 @@ impl Contents {
                     .await
                 {
                     Err(why) if why.code() == Some(&SqlState::QUERY_CANCELED) => {}
-                    row => found.extend(
-                        row.map_err(refused(what))?
-                            .get::<_, Option<&str>>(0)
-                            .map(|why| format!("{object} ({why})")),
-                    ),
+                    row => {
+                        let why = row.and_then(|row| values::optional_text(&row, 0));
+                        found.extend(why.map_err(refused(what))?.map(|why| format!("{object} ({why})")));
+                    }
                 }
                 live.run(what, "ROLLBACK").await?;
             }

@@ -2,6 +2,7 @@
 
 use super::freeze::PUBLICATIONS;
 use super::{Database, LONG, NAME, QUIET, SHORT, in_each};
+use crate::sql::IS_OURS;
 use crate::sql::conninfo::quoted;
 use crate::sql::session::{parse_lsn, with_timeout};
 use crate::{PostgresError, Session};
@@ -329,9 +330,10 @@ impl Replication {
 
     /// Ends every session but our own.
     pub async fn end_clients(&self) -> Result<u64, PostgresError> {
-        const SQL: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
-             WHERE backend_type IN ('client backend', 'autovacuum worker') AND application_name NOT LIKE 'matriarch%'";
-        let rows = self.rows(None, "terminate client sessions", SQL).await?;
+        let sql = format!(
+            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE backend_type IN ('client backend', 'autovacuum worker') AND NOT {IS_OURS}"
+        );
+        let rows = self.rows(None, "terminate client sessions", &sql).await?;
         Ok(rows
             .first()
             .and_then(|row| row.first()?.parse().ok())
@@ -344,8 +346,8 @@ impl Replication {
             let live = self.session.connections.connect().await?.client;
             let begun = clock::now();
             // An asynchronous commit may not be written yet: one that is flushed now brings it along.
-            let flush = "SET synchronous_commit = local; SET default_transaction_read_only = off; \
-                         SELECT pg_logical_emit_message(true, 'matriarch', '')";
+            let flush =
+                "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'matriarch', '')";
             live.run("flush WAL", flush).await?;
             let end: String = live
                 .value(POSITION, "SELECT pg_current_wal_lsn()::text", &[])

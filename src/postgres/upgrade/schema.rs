@@ -214,7 +214,7 @@ fn version() -> String {
         .map(|(catalog, filter)| format!("SELECT xmin FROM {catalog} WHERE {filter}"));
     let rows: Vec<String> = rows.collect();
     format!(
-        "SET LOCAL jit = off; {IGNORED} SELECT count(*) || ' ' || sum(hashtextextended(xmin::text, 0)) FROM ({}) AS versions",
+        "{IGNORED} SELECT count(*) || ' ' || sum(hashtextextended(xmin::text, 0)) FROM ({}) AS versions",
         rows.join(" UNION ALL ")
     )
 }

@@ -256,7 +256,7 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
 
     // A stream that comes back meanwhile is seen. A machine that is too slow for it within the second may try again.
     let ours =
-        "pg_stat_activity WHERE application_name = 'matriarch' AND query LIKE '%lower(application_name)%'";
+        "pg_stat_activity WHERE application_name = 'matriarch' AND query LIKE '%lower(application_name%'";
     let mut outcomes = Vec::new();
     while outcomes.len() < 5 && !matches!(outcomes.last(), Some(Ok(()))) {
         let before =

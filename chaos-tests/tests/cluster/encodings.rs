@@ -1,0 +1,112 @@
+//! Names in any encoding, and databases that their owner locks or sets up against every session, have no effect on the cluster.
+
+use crate::health::{await_healthy, await_measured};
+use crate::{FAILOVER_S, RETURN_S};
+use matriarch_chaos::{Node, STARTUP_S, generated, plain};
+use serde_json::json;
+use tokio_postgres::{Client, NoTls};
+
+/// A session of the unprivileged role `tenant` that has run these statements, each by itself.
+async fn tenant(node: &Node, database: &str, statements: &[&str]) -> Client {
+    let mut config = node.postgres.client_config();
+    config.user("tenant").password("tenant").dbname(database);
+    let (client, connection) = config.connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    for statement in statements {
+        client.batch_execute(statement).await.expect(statement);
+    }
+    client
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
+    let has_backups = plain::has_pgbackrest();
+    let options = if has_backups { "--backup {repository}" } else { "" };
+    let mut cluster = generated::cluster(3, options, |file| {
+        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
+        file["bootstrap"]["dcs"]["fence_after"] = json!("2500ms");
+        file["bootstrap"]["dcs"]["postgresql"]["parameters"]["max_prepared_transactions"] = json!(5);
+    })
+    .await;
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_converged(STARTUP_S).await;
+    let standby = cluster.others(primary)[0];
+    let node = &cluster.nodes[primary];
+    cluster
+        .sql("CREATE ROLE tenant LOGIN CREATEDB CREATEROLE PASSWORD 'tenant'")
+        .await;
+
+    tenant(node, "postgres", &["CREATE DATABASE locked"]).await;
+    let holder = tenant(
+        node,
+        "postgres",
+        &["BEGIN; ALTER DATABASE locked RENAME TO other"],
+    )
+    .await;
+    // PostgreSQL 19 has no MULE_INTERNAL.
+    let encodings = ["LATIN1", "SQL_ASCII", "EUC_JP", "MULE_INTERNAL"];
+    let encodings = &encodings[..if plain::major() < 19 { 4 } else { 3 }];
+    for encoding in encodings {
+        let create =
+            format!("CREATE DATABASE {encoding} TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'");
+        tenant(node, "postgres", &[&create]).await;
+    }
+    let in_latin1 = [
+        r#"CREATE DATABASE "bücher""#,
+        r#"CREATE DATABASE "host=nowhere dbname='x\""#,
+        r#"CREATE ROLE "müller""#,
+        r#"CREATE COLLATION "größe" FROM "POSIX"; CREATE TABLE "bäume" (name text COLLATE "größe" PRIMARY KEY)"#,
+        r#"ALTER DATABASE "bücher" SET search_path = 'müller'"#,
+        r#"BEGIN; LOCK "bäume"; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'später'"#,
+    ];
+    tenant(node, "latin1", &in_latin1).await;
+    let trap =
+        "CREATE FUNCTION public.current_database() RETURNS name LANGUAGE sql AS 'SELECT (1 / 0)::text::name'";
+    let mut settings = vec![
+        "search_path = public, pg_catalog",
+        "statement_timeout = 1",
+        "role = tenant",
+        "work_mem = 64",
+        "debug_print_plan = on",
+    ];
+    for (since, setting) in [(14, "idle_session_timeout = 1"), (17, "transaction_timeout = 1")] {
+        if plain::major() >= since {
+            settings.push(setting);
+        }
+    }
+    cluster.sql("CREATE DATABASE hostile OWNER tenant").await;
+    let owner = tenant(node, "hostile", &[trap]).await;
+    for setting in settings {
+        owner
+            .batch_execute(&format!("ALTER DATABASE hostile SET {setting}"))
+            .await
+            .unwrap();
+    }
+
+    // On a standby, only the daemon connects to them.
+    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname = 'hostile') FROM pg_stat_database WHERE datid >= 16384";
+    let is_visited = async || cluster.nodes[standby].postgres.sql(visited).await.as_deref() == Ok("t");
+    cluster
+        .until("every database is checked", RETURN_S, is_visited)
+        .await;
+    await_measured(&cluster, standby).await;
+    let waiting = cluster.sql("SELECT count(*) FROM pg_locks WHERE NOT granted AND classid = 'pg_database'::regclass AND mode = 'RowExclusiveLock'");
+    assert!(
+        waiting.await.parse::<u32>().unwrap() <= 1,
+        "logins pile up behind the lock"
+    );
+    drop(holder);
+    if has_backups {
+        cluster.take_backup().await;
+        cluster.await_first_backup().await;
+        node.command("backup verify").await;
+    }
+    await_healthy(&cluster, standby).await;
+
+    let timeline = cluster.patroni_field(primary, "/timeline").await;
+    assert_eq!(timeline, "1", "the tenant has caused a failover");
+    cluster.nodes[primary].kill_all();
+    cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+    cluster.sql("CREATE TABLE written ()").await;
+}

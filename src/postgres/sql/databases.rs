@@ -1,0 +1,206 @@
+//! Tests whether each database can be used on this server, and reads what it needs of the machine.
+//!
+//! Its owner may rename, close, lock or drop a database at any moment, and change everything in it. None of that is a finding.
+
+use super::connections::{Connection, query};
+use super::measure::{SERVER_TIMEOUT, TIMEOUT, as_bytes, json};
+use super::session::{refused, with_timeout};
+use super::startup::Encoding;
+use super::values;
+use crate::{PostgresError, Session};
+use matriarch_core::cluster::Collations;
+use serde::de::DeserializeOwned;
+use std::collections::btree_map::Entry;
+use std::fmt;
+
+/// How often a check is made before its failure counts. An object that is dropped while a statement reads it causes an error.
+const ATTEMPTS: usize = 3;
+
+const DATABASES: &str = "SELECT oid, textsend(datname) FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid";
+
+/// A text that changes with each change of the database `$1` named `$2`, even one that is rolled back; no row if a login would be refused, or
+/// would wait for a lock. Such a login keeps its connection until the lock is released, whether or not its client still waits.
+const VERSION: &str = "SELECT concat(xmin, ' ', xmax) FROM pg_database WHERE oid = $1 AND textsend(datname) = $2 AND datallowconn AND datconnlimit <> -2 \
+    AND NOT EXISTS (SELECT FROM pg_locks WHERE (classid, objid) = ('pg_database'::regclass, $1) AND mode = 'AccessExclusiveLock')";
+
+/// The collations of the current database that depend on a library: a description, the OID, and the recorded and the actual
+/// version. `ACTUAL` is the version of the default collation.
+const COLLATIONS: &str = r#"
+SELECT coalesce(json_agg(json_build_array(concat_ws(' ', CASE provider WHEN 'i' THEN 'ICU' ELSE 'libc' END, locale, rules,
+    '(' || getdatabaseencoding() || ')'), id, recorded, actual) ORDER BY id), '[]')
+FROM (SELECT coalesce(j ->> 'datlocprovider', 'c'), coalesce(j ->> 'datlocale', j ->> 'daticulocale', j ->> 'datcollate'),
+      j ->> 'daticurules', '"default"'::regcollation::oid::bigint, j ->> 'datcollversion', ACTUAL
+    FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()
+  UNION ALL
+  SELECT collprovider::text, coalesce(j ->> 'colllocale', j ->> 'colliculocale', j ->> 'collcollate'), j ->> 'collicurules',
+      c.oid::bigint, collversion, pg_collation_actual_version(c.oid)
+    FROM pg_collation c, to_jsonb(c) j WHERE collprovider <> 'd' AND c.oid IN (
+      SELECT unnest(indcollation::oid[]) FROM pg_index UNION SELECT unnest(partcollation::oid[]) FROM pg_partitioned_table)
+  ) AS used (provider, locale, rules, id, recorded, actual)
+WHERE provider <> 'b' AND locale NOT IN ('C', 'POSIX')"#;
+
+/// Sets `matriarch.digest` to a digest of the order in which the collation `%s` sorts about 10,000 strings: every Latin, Greek and Cyrillic character and a sample
+/// of the others, alone and between letters and digits, where punctuation and contractions matter.
+const ORDER: &str = r#"
+SELECT set_config('matriarch.digest', left(encode(sha256(textsend(string_agg(word, ' ' ORDER BY word COLLATE %s, word COLLATE "C"))), 'hex'), 12), true)
+FROM (SELECT prefix || chr(code) || suffix AS word
+  FROM (SELECT generate_series(32, 126) UNION ALL SELECT generate_series(160, 1327) UNION ALL SELECT generate_series(1328, 131071, 97)) AS codes (code),
+    (VALUES ('', ''), ('a', 'a'), ('1', '1'), ('c', 'h')) AS contexts (prefix, suffix)
+  WHERE code < 127 OR getdatabaseencoding() = 'UTF8' AND code NOT BETWEEN 55296 AND 57343) AS words"#;
+
+/// The libraries that are not installed, of those that the current database's functions, the sessions of any role and the archiver load.
+const LIBRARIES: &str = "
+SELECT coalesce(json_agg(name), '[]')
+FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
+    SELECT probin FROM pg_proc
+    UNION SELECT btrim(regexp_split_to_table(list, ','), ' ' || chr(34)) FROM (
+      SELECT setting FROM pg_settings WHERE name IN ('session_preload_libraries', 'archive_library')
+      UNION SELECT substring(unnest(setconfig) FROM '^session_preload_libraries=(.*)') FROM pg_db_role_setting) AS lists (list)
+  ) AS named (library) WHERE library <> '') AS used,
+  concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path
+WHERE current_setting('dynamic_library_path') = '$libdir' AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
+
+/// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
+const DEFECTS: [&str; 3] = ["22", "58", "XX"];
+
+/// A database that clients can use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenDatabase {
+    oid: u32,
+    /// In the encoding of the session that has named it.
+    name: Vec<u8>,
+}
+
+impl fmt::Display for OpenDatabase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        String::from_utf8_lossy(&self.name).fmt(f)
+    }
+}
+
+impl Session {
+    /// The databases that clients can use.
+    pub async fn open_databases(&self) -> Result<Vec<OpenDatabase>, PostgresError> {
+        let what = "list its databases";
+        let rows = query(self.connections.spare_or_new(), TIMEOUT, what, DATABASES, &[]).await?;
+        values::each(what, &rows, |row| {
+            Ok(OpenDatabase {
+                oid: row.try_get(0)?,
+                name: row.try_get(1)?,
+            })
+        })
+    }
+
+    /// Adds what `database` needs of the machine to `found`, unless it is being changed or is no longer open.
+    ///
+    /// # Errors
+    /// `Misconfigured` if the database cannot be used on this server.
+    pub async fn check_database(
+        &self,
+        database: &OpenDatabase,
+        major: u32,
+        found: &mut Collations,
+    ) -> Result<(), PostgresError> {
+        let Some(version) = self.version_of(database).await? else {
+            return Ok(());
+        };
+        let mut attempts = 1;
+        loop {
+            let Err(why) = Box::pin(self.inspect(database, major, found)).await else {
+                return Ok(());
+            };
+            if self.version_of(database).await?.as_ref() != Some(&version) {
+                return Ok(());
+            }
+            if attempts == ATTEMPTS || matches!(why, PostgresError::Late { .. }) {
+                return Err(why);
+            }
+            attempts += 1;
+        }
+    }
+
+    async fn version_of(&self, database: &OpenDatabase) -> Result<Option<String>, PostgresError> {
+        let what = "look up a database";
+        let connecting = self.connections.spare_or_new();
+        let rows = query(
+            connecting,
+            TIMEOUT,
+            what,
+            VERSION,
+            &[&database.oid, &database.name],
+        )
+        .await?;
+        Ok(values::texts(what, &rows)?.pop())
+    }
+
+    async fn inspect(
+        &self,
+        database: &OpenDatabase,
+        major: u32,
+        found: &mut Collations,
+    ) -> Result<(), PostgresError> {
+        let log_in = async {
+            let connected = self.connections.log_in_to(&database.name, Encoding::Bytes).await;
+            connected.map_err(|(at, failure)| {
+                if failure.is_server_error() {
+                    PostgresError::Misconfigured(failure.why)
+                } else {
+                    PostgresError::LogIn { at, why: failure.why }
+                }
+            })
+        };
+        let live = with_timeout("the login", TIMEOUT, log_in).await?;
+        let actual = if major >= 15 {
+            "pg_database_collation_actual_version(d.oid)"
+        } else {
+            "NULL"
+        };
+        let used: Vec<(String, u32, Option<String>, Option<String>)> = read(
+            &live,
+            "list its collations",
+            &as_bytes(&COLLATIONS.replace("ACTUAL", actual)),
+        )
+        .await?;
+        for (key, oid, recorded, actual) in used {
+            if let Some((recorded, actual)) = recorded.zip(actual)
+                && recorded != actual
+            {
+                found.changed_version.get_or_insert(format!(
+                    "database {database} records version {recorded} of collation {key}, but this node \
+                     provides version {actual}"
+                ));
+            }
+            if let Entry::Vacant(entry) = found.orders.entry(key) {
+                // Only the server can spell the name of the collation in the encoding of the database.
+                let sql = format!(
+                    "{SERVER_TIMEOUT}; DO $d$ BEGIN EXECUTE format($q${ORDER}$q$, {oid}::regcollation); END $d$; {}",
+                    as_bytes("SELECT to_json(current_setting('matriarch.digest'))")
+                );
+                entry.insert(read(&live, "test a collation", &sql).await?);
+            }
+        }
+        let missing: Vec<String> = read(&live, "list its libraries", &as_bytes(LIBRARIES)).await?;
+        found.missing_libraries.extend(missing);
+        Ok(())
+    }
+}
+
+/// Runs statements that end with those of [`as_bytes`].
+async fn read<T: DeserializeOwned>(
+    live: &Connection,
+    what: &'static str,
+    sql: &str,
+) -> Result<T, PostgresError> {
+    let work = async {
+        let messages = live
+            .simple_query(sql)
+            .await
+            .map_err(|why| match why.as_db_error() {
+                Some(error) if DEFECTS.iter().any(|class| error.code().code().starts_with(class)) => {
+                    PostgresError::Misconfigured(error.message().to_owned())
+                }
+                _ => refused(what)(why),
+            })?;
+        json(what, &messages)
+    };
+    with_timeout(&format!("the statement to {what}"), TIMEOUT, work).await
+}
