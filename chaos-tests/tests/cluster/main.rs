@@ -74,6 +74,7 @@ mod upgrade_volumes;
 mod wal_gone;
 mod wal_loss;
 mod watchdog;
+mod wraparound;
 
 use matriarch_chaos::clients::{Clients, FAILOVER_S, MIN_WRITES};
 use matriarch_chaos::node::matriarch;

@@ -44,6 +44,12 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         if server.is_read_only {
             add(Code::ReadOnly, "default_transaction_read_only is on".to_owned());
         }
+        if running(leader).is_some_and(|postgres| server.xid_age >= stop_age(postgres.server_version)) {
+            let text = "writes fail, because PostgreSQL assigns no more transaction or multixact IDs to prevent wraparound. Hint: end old \
+                transactions, also prepared ones, drop unused replication slots, and run VACUUM in the databases with the highest \
+                age(datfrozenxid) or mxid_age(datminmxid)";
+            add(Code::ReadOnly, text.to_owned());
+        }
         if server.connections.free() == 0 {
             let limit = server.connections.limit;
             add(
@@ -64,6 +70,17 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         ));
     }
     found.extend(unreachable_vip(evidence));
+}
+
+/// The age of the oldest ID at which this version of PostgreSQL assigns no more. Its limit skips the three special IDs.
+fn stop_age(server_version: u32) -> u64 {
+    const WRAPAROUND: u64 = (1 << 31) - 1;
+    let reserve = if server_version < 140_000 {
+        1_000_000
+    } else {
+        3_000_000
+    };
+    WRAPAROUND - reserve - 3
 }
 
 /// Clients can use another member's PgBouncer only while there is one.
