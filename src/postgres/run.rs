@@ -13,11 +13,13 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
 /// How many lines of standard error an error message shows.
 const LAST_LINES: usize = 6;
+/// How many bytes of such a line are kept. A server quotes whole statements and rows.
+const MAX_ERROR_LINE: u64 = 16 << 10;
 
 /// A program to run, with its arguments.
 pub(super) struct Program {
@@ -172,8 +174,8 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// Whether it failed for a reason unrelated to its input: it was killed, or a system call failed. pg_waldump
-    /// has the same exit status for that and for the end of the WAL, so its message is the only evidence.
+    /// Whether it failed for a reason unrelated to its input: it was killed, or a system call failed. A server has the same
+    /// exit status for that and for damaged data, so its message is the only evidence.
     pub(super) fn was_interrupted(&self) -> bool {
         const SYSTEM_ERRORS: [&str; 7] = [
             "Input/output error",
@@ -318,7 +320,7 @@ impl Binaries {
         };
         let pid = child.id();
         let work = async {
-            tokio::join!(lines(out, output), lines(err, keep));
+            tokio::join!(lines(out, u64::MAX, output), lines(err, MAX_ERROR_LINE, keep));
             child.wait().await
         };
         let status = tokio::select! {
@@ -370,17 +372,19 @@ fn reason(mut output: Vec<String>) -> Option<String> {
     (!output.is_empty()).then(|| output.join("; "))
 }
 
-async fn lines(stream: Option<impl AsyncRead + Unpin>, mut each: impl FnMut(&str)) {
+/// Passes the first `limit` bytes of each line to `each`.
+async fn lines(stream: Option<impl AsyncRead + Unpin>, limit: u64, mut each: impl FnMut(&str)) {
     let Some(stream) = stream else { return };
     let mut reader = BufReader::new(stream);
-    let mut line = Vec::new();
+    let mut part = Vec::new();
+    let mut begins_line = true;
     // A read error ends the output; the lines before it are kept.
-    while let Ok(length) = reader.read_until(b'\n', &mut line).await {
-        if length == 0 {
-            return;
+    while let Ok(1..) = (&mut reader).take(limit).read_until(b'\n', &mut part).await {
+        if begins_line {
+            each(String::from_utf8_lossy(&part).trim_end());
         }
-        each(String::from_utf8_lossy(&line).trim_end());
-        line.clear();
+        begins_line = part.ends_with(b"\n");
+        part.clear();
     }
 }
 
@@ -444,6 +448,16 @@ mod tests {
             why.to_string(),
             "postgres failed: signal: 9 (SIGKILL), after this output: a warning"
         );
+    }
+
+    #[tokio::test]
+    async fn the_rest_of_a_long_line_is_no_line_of_its_own() {
+        let mut found = Vec::new();
+        lines(Some(&b"abcdefghij\nabc\nx"[..]), 4, |line| {
+            found.push(line.to_owned())
+        })
+        .await;
+        assert_eq!(found, ["abcd", "abc", "x"]);
     }
 
     #[test]

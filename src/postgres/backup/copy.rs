@@ -8,6 +8,7 @@ use crate::conf::write::origins;
 use crate::datadir::control;
 use crate::datadir::restore_dir::{COMPLETE, CopyDir};
 use crate::private::server::{Ending, PORT, PrivateServer};
+use crate::server::log_line::{LAST_COMMIT, LogLine};
 use crate::sql::session::{error_message, refused};
 use crate::sql::values;
 use crate::{InstanceKind, PostgresError, files, stall};
@@ -464,7 +465,14 @@ impl BackupCopy {
         };
         for name in list.await.map_err(|why| classify(why.to_string()))? {
             let database = String::from_utf8_lossy(&name);
-            let failed = |why: String| classify(format!("the check of database {database} failed: {why}"));
+            let failed = |why: String| {
+                let text = format!("the check of database {database} failed: {why}");
+                // The name of a database is no evidence of an outage.
+                match classify(why) {
+                    Failure::Transient(_) => Failure::Transient(text),
+                    Failure::Permanent(_) => Failure::Permanent(text),
+                }
+            };
             let client = self
                 .server
                 .connect(&name)
@@ -564,10 +572,12 @@ fn configure(
 
 impl ServerLog {
     fn read(&mut self, line: &str) {
-        let after = |marker: &str| line.split_once(marker).map(|(_, rest)| rest.to_owned());
-        self.last_commit = after("last completed transaction was at log time ").or(self.last_commit.take());
+        if let Some(time) = LogLine::after(line, "LOG", LAST_COMMIT) {
+            self.last_commit = Some(time.to_owned());
+        }
         read_error(&mut self.archive_error, line);
-        if let Some(record) = after(" for Tablespace/CREATE: ") {
+        let redo = LogLine::after(line, "CONTEXT", "WAL redo at ").and_then(|rest| rest.split_once(" for "));
+        if let Some(record) = redo.and_then(|(_, record)| record.strip_prefix("Tablespace/CREATE: ")) {
             self.tablespace = record.split('"').nth(1).map(PathBuf::from);
         }
     }

@@ -6,6 +6,7 @@
 use crate::backup::DISABLE_SUBSCRIPTIONS;
 use crate::files::Temporary;
 use crate::run::Program;
+use crate::server::log_line::{LAST_COMMIT, LogLine};
 use crate::{InstanceKind, Postgres, PostgresError, files};
 use matriarch_base::sql::Rights;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -72,17 +73,15 @@ impl Postgres {
         let mut refusal = None;
         let mut last_commit = None;
         let on_line = |line: &str| {
-            if let Some((_, time)) = line.split_once("last completed transaction was at log time ") {
+            if let Some(time) = LogLine::after(line, "LOG", LAST_COMMIT) {
                 last_commit = Some(time.to_owned());
             }
-            let restored = line
-                .split_once(RESTORED)
-                .and_then(|(_, rest)| rest.split_once('"'));
+            let restored = LogLine::after(line, "LOG", RESTORED).and_then(|rest| rest.split_once('"'));
             if let Some((segment, _)) = restored {
                 progress.send_replace(Some(format!("(WAL segment {segment})")));
             }
             // The role usually exists already.
-            if let Some((_, why)) = line.split_once("ERROR:  ")
+            if let Some(why) = LogLine::after(line, "ERROR", "")
                 && !why.ends_with("already exists")
             {
                 refusal.get_or_insert_with(|| why.to_owned());

@@ -2,6 +2,7 @@
 
 use super::InstanceKind;
 use crate::run::Program;
+use crate::server::log_line::LogLine;
 use crate::server::shared_memory;
 use crate::sql::connections::Connection;
 use crate::sql::routes::socket_path;
@@ -80,14 +81,16 @@ impl PrivateServer {
         let mut fatal = None;
         let read = |line: &str| {
             log(line);
-            if line.ends_with("database system is ready to accept connections") {
+            let Some(line) = LogLine::parse(line) else {
+                return;
+            };
+            if (line.label, line.text) == ("LOG", "database system is ready to accept connections") {
                 was_ready = true;
                 ready.notify_one();
             }
             // A refused connection is logged as FATAL too.
-            if fatal.is_none() && !was_ready && !line.contains("the database system is") {
-                let error = line.split_once("FATAL:  ").or(line.split_once("PANIC:  "));
-                fatal = error.map(|(_, why)| why.to_owned());
+            if line.is_fatal() && !was_ready && !line.text.starts_with("the database system is") {
+                fatal.get_or_insert_with(|| line.text.to_owned());
             }
         };
         let mut completed = None;

@@ -1,14 +1,17 @@
 //! The child processes of a postmaster.
 
+use super::title::Kind;
 use crate::{Postgres, Postmaster};
 use std::collections::BTreeMap;
 use std::fs;
 
 impl Postgres {
-    /// The [`children`] of this server's postmaster; empty if none is known to run.
-    pub(crate) fn server_processes(&self) -> BTreeMap<i32, String> {
+    /// The process ids and titles of this server's processes of one kind; empty if no postmaster is known to run.
+    pub(crate) fn server_processes(&self, kind: Kind) -> BTreeMap<i32, String> {
         let postmaster = self.postmaster().running().ok().flatten();
-        postmaster.map(children).unwrap_or_default()
+        postmaster
+            .map(|pid| children_of_kind(pid, kind))
+            .unwrap_or_default()
     }
 }
 
@@ -18,7 +21,7 @@ impl Postmaster {
     pub fn wake_children(&self, postmaster: i32) {
         // The logger would rotate its file. For all others the signal only ends a wait.
         for (pid, title) in children(postmaster) {
-            if title.starts_with("postgres: ") && !title.contains(": logger") {
+            if Kind::of(&title).is_some_and(|kind| kind != Kind::Logger) {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGUSR1);
             }
         }
@@ -55,6 +58,13 @@ pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
     pids.filter_map(|pid| Some((pid, title(pid)?))).collect()
 }
 
+/// The [`children`] of one kind.
+pub(crate) fn children_of_kind(postmaster: i32, kind: Kind) -> BTreeMap<i32, String> {
+    let mut all = children(postmaster);
+    all.retain(|_, title| Kind::of(title) == Some(kind));
+    all
+}
+
 pub(crate) fn child_ids(pid: i32) -> Vec<i32> {
     let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
     list.split_whitespace()
@@ -68,7 +78,7 @@ pub(crate) fn working_in(dir: &std::path::Path) -> impl Iterator<Item = i32> {
     all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .filter(move |pid| {
             fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == dir)
-                && title(*pid).is_some_and(|title| title.starts_with("postgres: "))
+                && title(*pid).is_some_and(|title| Kind::of(&title).is_some())
         })
 }
 

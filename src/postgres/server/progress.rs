@@ -2,6 +2,7 @@
 //! work.
 
 use super::processes::{children, stat};
+use super::title::Kind;
 use std::fs;
 
 /// A snapshot of the work done by the recovery processes; only a difference between two snapshots is meaningful.
@@ -35,30 +36,5 @@ impl Progress {
 
 /// Whether this is the startup process, which replays WAL, or the checkpointer.
 fn is_recovery_process(title: &str) -> bool {
-    title.starts_with("postgres: ")
-        && ["startup", "checkpointer"]
-            .iter()
-            .any(|job| title.split([' ', '\0']).any(|word| word == *job))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recovery_processes_are_recognized_by_their_titles() {
-        for title in [
-            "postgres: startup recovering 000000010000000000000003\0",
-            "postgres: herd: startup \0",
-            "postgres: herd: checkpointer \0",
-        ] {
-            assert!(is_recovery_process(title), "{title}");
-        }
-        for title in [
-            "postgres: logger \0",
-            "postgres: herd: app shop 10.0.0.9(41234) idle\0",
-        ] {
-            assert!(!is_recovery_process(title), "{title}");
-        }
-    }
+    matches!(Kind::of(title), Some(Kind::Startup | Kind::Checkpointer))
 }

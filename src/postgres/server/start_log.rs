@@ -7,6 +7,7 @@
 //!
 //! With PostgreSQL's logging collector, the last messages may be in its files instead, in any of its three formats.
 
+use super::log_line::{self, LogLine};
 use crate::{Postmaster, SkippedChange, StartSpec, files};
 use matriarch_base::clock;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -167,18 +168,17 @@ impl StartLog {
         let end = self.partial_line.iter().rposition(|byte| *byte == b'\n');
         let complete: Vec<u8> = self.partial_line.drain(..end.map_or(0, |end| end + 1)).collect();
         let mut forwarded = Vec::new();
-        for bytes in complete.split_inclusive(|byte| *byte == b'\n') {
-            let line = String::from_utf8_lossy(bytes);
-            match SkippedChange::parse(&line) {
+        for bytes in log_line::messages(&complete) {
+            let message = String::from_utf8_lossy(bytes);
+            match SkippedChange::parse(&message.replace("\n\t", "\n")) {
                 Some(skipped) => drop(self.skipped.insert(skipped)),
-                None if SkippedChange::is_by_product(&line) => continue,
+                None if SkippedChange::is_by_product(&message) => continue,
                 None => {}
             }
             forwarded.extend_from_slice(bytes);
-            if self.last.len() == LAST_LINES {
-                self.last.pop_front();
-            }
-            self.last.push_back(line.trim_end().to_owned());
+            self.last
+                .extend(message.lines().take(LAST_LINES).map(str::to_owned));
+            self.last.drain(..self.last.len().saturating_sub(LAST_LINES));
         }
         let _ = io::stderr().lock().write_all(&forwarded);
     }
@@ -226,10 +226,11 @@ fn message(line: &str) -> Option<(&'static str, String)> {
         let severity = SEVERITIES.into_iter().find(|severity| *severity == text)?;
         return Some((severity, line.get("message")?.as_str()?.to_owned()));
     }
+    if let Some(line) = LogLine::parse(line) {
+        let severity = SEVERITIES.into_iter().find(|severity| *severity == line.label)?;
+        return Some((severity, line.text.trim().to_owned()));
+    }
     SEVERITIES.into_iter().find_map(|severity| {
-        if let Some((_, text)) = line.split_once(&format!("{severity}:  ")) {
-            return Some((severity, text.trim().to_owned()));
-        }
         // In CSV, the message follows the SQLSTATE, in quotes that are doubled inside.
         let (_, rest) = line.split_once(&format!(",{severity},"))?;
         let (_, quoted) = rest.split_once(",\"")?;
@@ -263,6 +264,17 @@ mod tests {
         let mut log = found.unwrap();
         log.pass_on();
         assert_eq!(log.last_lines(), ["new"]);
+    }
+
+    #[test]
+    fn a_skipped_change_is_found_in_a_message_of_several_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = StartLog::make(dir.path().join("log"), None).unwrap();
+        let message = "1.000 [7] 00000 logical replication worker DEBUG:  logical replication did not find row to be \
+                       updated in replication target relation \"a\n\tb\"\n";
+        std::fs::write(&log.path, message).unwrap();
+        log.pass_on();
+        assert_eq!(Vec::from_iter(log.skipped.iter().map(|it| &it.table)), ["a\nb"]);
     }
 
     #[test]

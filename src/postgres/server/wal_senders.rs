@@ -5,7 +5,8 @@
 //! switchover to another standby. Its WAL sender is terminated with SIGTERM; the standby can still read what was sent
 //! before.
 
-use super::processes::children;
+use super::processes::children_of_kind;
+use super::title::Kind;
 use crate::Postmaster;
 use matriarch_core::cluster::{Lsn, Moment};
 use nix::sys::signal::{Signal, kill};
@@ -68,7 +69,7 @@ impl Postmaster {
     /// Terminates the stalled WAL senders once the shutdown checkpoint is written; blocking, a few milliseconds. Before it begins,
     /// only those that are behind the others: PostgreSQL does not begin it while a sender's socket is full.
     pub fn end_stalled_streams(&self, postmaster: i32, streams: &mut Streams, now: Moment) {
-        let mut stalled = streams.observe(walsenders(postmaster), now);
+        let mut stalled = streams.observe(children_of_kind(postmaster, Kind::WalSender), now);
         for pid in std::mem::take(&mut streams.unneeded) {
             if streams.titles.contains_key(&pid) {
                 tracing::info!(
@@ -109,13 +110,6 @@ impl Postmaster {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
     }
-}
-
-/// The process ids and titles of the WAL senders.
-fn walsenders(postmaster: i32) -> BTreeMap<i32, String> {
-    let mut all = children(postmaster);
-    all.retain(|_, title| title.starts_with("postgres: ") && title.contains("walsender "));
-    all
 }
 
 #[cfg(test)]

@@ -10,7 +10,8 @@
 //! standby, clone and backup. That record follows the creation, so an *intent* precedes it: `matriarch_slot_<name>.<timeline>`. The primary
 //! of that timeline may repeat the creation; for any other, the slot may have had a consumer.
 
-use crate::server::processes::children;
+use crate::server::processes::children_of_kind;
+use crate::server::title::Kind;
 use crate::sql::connections::query;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -336,12 +337,9 @@ impl Slots {
              WHERE slot_type = 'logical' AND failover AND NOT synced AND NOT active AND pg_catalog.pg_is_in_recovery()";
         let what = "drop an outdated replication slot";
         self.connections.rows(what, DROP, &[]).await?;
-        for (pid, _) in children(postmaster)
-            .iter()
-            .filter(|(_, title)| title.contains(": slotsync worker"))
-        {
+        for pid in children_of_kind(postmaster, Kind::SlotSyncWorker).into_keys() {
             // The signal only wakes it. If it has ended, the next one begins with a round.
-            let _ = kill(Pid::from_raw(*pid), Signal::SIGUSR1);
+            let _ = kill(Pid::from_raw(pid), Signal::SIGUSR1);
         }
         Ok(())
     }

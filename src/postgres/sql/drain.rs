@@ -4,6 +4,7 @@ use super::connections::Parameters;
 use super::session::with_timeout;
 use super::{IS_OURS, values};
 use crate::server::processes::children;
+use crate::server::title::Kind;
 use crate::{PostgresError, Session};
 use matriarch_base::clock;
 use matriarch_base::sql::{AWAITED_QUERY, DRAINED_APPLICATION, SCAN_APPLICATION};
@@ -119,8 +120,7 @@ fn is_login_in_progress(postmaster: i32) -> bool {
 fn is_logging_in(title: &str) -> bool {
     let stages = ["initializing", "authentication", "startup"];
     let stage = title.trim_end_matches([' ', '\0']).rsplit(' ').next();
-    let client = title.starts_with("postgres: ") && title.contains('(') && !title.contains("walsender ");
-    client && stage.is_some_and(|it| stages.contains(&it))
+    Kind::of(title) == Some(Kind::Session) && stage.is_some_and(|it| stages.contains(&it))
 }
 
 #[cfg(test)]

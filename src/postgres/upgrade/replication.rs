@@ -2,6 +2,7 @@
 
 use super::freeze::PUBLICATIONS;
 use super::{Database, LONG, NAME, QUIET, SHORT, in_each};
+use crate::server::log_line::LogLine;
 use crate::sql::IS_OURS;
 use crate::sql::conninfo::quoted;
 use crate::sql::session::{parse_lsn, with_timeout};
@@ -484,6 +485,33 @@ impl Replication {
     }
 }
 
+/// A message in the log of a target instance, which begins with [`WorkerError::PREFIX`].
+struct TargetLine<'a> {
+    /// Milliseconds since 1970.
+    at_ms: u64,
+    pid: u32,
+    /// The SQLSTATE.
+    code: &'a str,
+    is_of_worker: bool,
+    label: &'a str,
+    text: &'a str,
+}
+
+impl<'a> TargetLine<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let LogLine { prefix, label, text } = LogLine::parse(line.trim_end())?;
+        let mut fields = prefix.splitn(4, ' ');
+        Some(Self {
+            at_ms: fields.next()?.replace('.', "").parse().ok()?,
+            pid: fields.next()?.trim_matches(['[', ']']).parse().ok()?,
+            code: fields.next()?,
+            is_of_worker: fields.next()?.starts_with("logical replication"),
+            label,
+            text,
+        })
+    }
+}
+
 /// An error of a logical replication worker, which PostgreSQL reports only in its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerError {
@@ -510,13 +538,12 @@ impl WorkerError {
                 .split_once("during message type")
                 .and_then(|(_, rest)| rest.split_once("target relation \""));
             table = relation.and_then(|(_, rest)| rest.split('"').next()).or(table);
-            if let [time, _, code, rest] = line.splitn(4, ' ').collect::<Vec<_>>()[..]
-                && let Some((_, message)) = rest
-                    .strip_prefix("logical replication")
-                    .and_then(|rest| rest.split_once(" ERROR:  "))
-                && time.replace('.', "").parse().is_ok_and(|at: u64| at >= since_ms)
+            if let Some(line) = TargetLine::parse(line)
+                && line.is_of_worker
+                && line.label == "ERROR"
+                && line.at_ms >= since_ms
             {
-                error = Some((code, message));
+                error = Some((line.code, line.text));
                 table = None;
             }
         }
@@ -546,32 +573,26 @@ impl SkippedChange {
         if major < 18 { "debug1" } else { "warning" }
     }
 
-    /// The process ID and the rest of a line that begins with [`WorkerError::PREFIX`].
-    fn split(line: &str) -> Option<(u32, &str)> {
-        let [time, pid, _, rest] = line.trim_end().splitn(4, ' ').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        time.parse::<f64>().ok()?;
-        Some((pid.trim_matches(['[', ']']).parse().ok()?, rest))
-    }
-
-    /// The one that a line of the target instance's log reports.
-    pub fn parse(line: &str) -> Option<Self> {
-        let (pid, rest) = Self::split(line)?;
-        let (_, message) = rest.strip_prefix("logical replication")?.split_once(":  ")?;
+    /// The one that a message in the target instance's log reports; its lines are joined without PostgreSQL's tabs.
+    pub fn parse(message: &str) -> Option<Self> {
+        let line = TargetLine::parse(message).filter(|line| line.is_of_worker)?;
+        let message = line.text;
         let is_skip = message.starts_with("logical replication did not find row")
             || message.starts_with("conflict detected")
                 && (message.ends_with("_missing") || message.ends_with("_deleted"));
-        let (table, _) = message.split_once('"').filter(|_| is_skip)?.1.rsplit_once('"')?;
+        if !is_skip {
+            return None;
+        }
+        let (table, _) = message.split_once('"')?.1.rsplit_once('"')?;
         Some(Self {
-            pid,
+            pid: line.pid,
             table: table.to_owned(),
         })
     }
 
     /// Whether a line is in the log only because of the [`log_level`](Self::log_level).
     pub fn is_by_product(line: &str) -> bool {
-        Self::split(line).is_some_and(|(_, rest)| rest.contains(" DEBUG:  "))
+        TargetLine::parse(line).is_some_and(|line| line.label == "DEBUG")
     }
 }
 
@@ -607,6 +628,10 @@ mod tests {
                 Some("public.t"),
             ),
             (
+                "LOG:  conflict detected on relation \"public.a\nb\": conflict=update_missing\n",
+                Some("public.a\nb"),
+            ),
+            (
                 "LOG:  conflict detected on relation \"public.t\": conflict=update_origin_differs",
                 None,
             ),
@@ -620,7 +645,7 @@ mod tests {
         let lines = [
             "1.000 [7] 08006 logical replication apply worker ERROR:  could not connect",
             "2.000 [8] 23505 logical replication apply worker ERROR:  duplicate key",
-            "2.000 [8] 23505 logical replication apply worker DETAIL:  Key (id)=(secret) already exists.",
+            "2.000 [8] 23505 logical replication apply worker DETAIL:  Key (id)=(x ERROR:  secret) already exists.",
             "\tprocessing remote data during message type \"INSERT\" for replication target relation \"public.t\" in transaction 5",
             "3.000 [9] 42601 client backend ERROR:  syntax error",
         ].map(str::to_owned);

@@ -5,6 +5,7 @@
 
 use super::restore_gate::ungated;
 use crate::RestoreGate;
+use crate::server::title::Kind;
 use crate::sql::connections::OpenConnection;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -466,11 +467,9 @@ impl Postgres {
 
     /// Otherwise the archiver checks its queue only once a minute.
     fn wake_archiver(&self) {
-        let processes = self.server_processes();
-        let is_archiver = |title: &str| title.split([' ', '\0']).any(|word| word == "archiver");
-        for (pid, _) in processes.iter().filter(|(_, title)| is_archiver(title)) {
+        for pid in self.server_processes(Kind::Archiver).into_keys() {
             // It may have exited meanwhile.
-            let _ = kill(Pid::from_raw(*pid), Signal::SIGUSR1);
+            let _ = kill(Pid::from_raw(pid), Signal::SIGUSR1);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Finds the oldest WAL in pg_wal; a standby that needs an older segment must get it from an archive.
 
 use super::end::segment_of;
+use crate::server::title::Kind;
 use crate::{Postgres, Wal};
 use matriarch_core::cluster::Lsn;
 
@@ -20,10 +21,7 @@ impl Wal {
 impl Postgres {
     /// The start of the segment that the startup process names in its title, and whether it has yet to find that segment; blocking.
     pub fn recovery_segment(&self) -> Option<(Lsn, bool)> {
-        let title = self
-            .server_processes()
-            .into_values()
-            .find(|title| title.contains(": startup "))?;
+        let (_, title) = self.server_processes(Kind::Startup).pop_first()?;
         let size = std::fs::read_dir(self.wal().dir())
             .ok()?
             .flatten()

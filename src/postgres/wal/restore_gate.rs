@@ -11,6 +11,7 @@
 use crate::RestoreGate;
 use crate::conf::syntax;
 use crate::server::processes::children;
+use crate::server::title::Kind;
 use crate::{Postgres, PostgresError, files};
 use matriarch_core::cluster::{Timeline, WalFile};
 use matriarch_core::config::Effective;
@@ -157,11 +158,8 @@ impl Postgres {
 
     /// The shells in which the startup process runs `restore_command`; blocking.
     pub(super) fn restore_calls(&self) -> Vec<i32> {
-        let processes = self.server_processes();
-        let startup = processes
-            .into_iter()
-            .filter(|(_, title)| title.contains("startup"));
-        let calls = startup.flat_map(|(pid, _)| children(pid));
+        let startup = self.server_processes(Kind::Startup);
+        let calls = startup.into_keys().flat_map(children);
         calls
             .filter(|(_, title)| title.contains(TRAP))
             .map(|(pid, _)| pid)

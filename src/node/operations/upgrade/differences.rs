@@ -54,7 +54,11 @@ impl Target {
         let skipped = instance.ops.start_error.skipped();
         let mut found = Findings::new();
         for change in &skipped {
-            let tables = new.tables_of(change, &old).await?;
+            let mut tables = new.tables_of(change, &old).await?;
+            // The change is lost even if the log's spelling of its table matches none.
+            if tables.is_empty() {
+                tables.push(change.table.clone());
+            }
             found.extend(
                 tables
                     .into_iter()
