@@ -50,12 +50,13 @@
 //! This crate has the drivers, the REST API and the command line. The other crates in `src/` depend on each other as follows:
 //!
 //! ```text
-//!   core <-- base <-- guard <-- postgres
-//!            base <-- proxy
+//!   wal <-- core <-- base <-- guard <-- postgres
+//!                    base <-- proxy
 //! ```
 //!
 //! | directory | contents | where to look |
 //! |---|---|---|
+//! | `wal` | the format of PostgreSQL's WAL | the validation of pages and records (`reader`), what a `record` does |
 //! | `core/cluster` | the data that nodes agree on and exchange | the agreed `state`, a `report`, a log entry (`command`) |
 //! | `core/decide` | decision logic | the failover `rules`, an `impaired` primary, the synchronous set (`sync`), the WAL `archive`, margins (`lease`) |
 //! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, a stalled standby (`stall`), a full disk or crashes (`health`), scenarios (`testdata`) |

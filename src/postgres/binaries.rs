@@ -11,13 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 /// The binaries that Matriarch runs; a directory that lacks one of them is not used.
-pub const PROGRAMS: [&str; 6] = [
+pub const PROGRAMS: [&str; 5] = [
     "postgres",
     "initdb",
     "pg_basebackup",
     "pg_rewind",
     "pg_controldata",
-    "pg_waldump",
 ];
 
 /// A version of PostgreSQL.

@@ -57,7 +57,7 @@ impl Postgres {
         // The second round reads WAL that begins on another timeline.
         for timeline in [Timeline(5), Timeline(9)] {
             let Some(end) = wal.end(None).await? else {
-                return failed("the output of pg_waldump is not understood".to_owned());
+                return failed("the format of its WAL is not understood".to_owned());
             };
             wal.reserve_timelines(end.timeline, timeline)?;
             scratch.recover(watch::channel(None).0).await?;

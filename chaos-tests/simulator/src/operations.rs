@@ -176,7 +176,6 @@ fn inspect(world: &mut World, n: usize) {
             checkpoint: Lsn(0),
             redo: Lsn(0),
             segment: 1 << 24,
-            page: 8_192,
             wal_log_hints: true,
             checksums: true,
             at_least: BTreeMap::new(),

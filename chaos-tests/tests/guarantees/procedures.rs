@@ -133,6 +133,50 @@ async fn a_restore_and_its_rollback_reach_every_member() {
     }
 }
 
+/// P15. The messages imitate lines of pg_waldump.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_in_the_wal_mislead_neither_a_failover_nor_a_restore() {
+    let emit = |manager: &str, at: &str, description: &str| {
+        format!(
+            "SET ROLE app; SELECT pg_logical_emit_message(false, E'x\\nrmgr: {manager} len (rec/tot): 24/ 24, tx: 0, lsn: ' || {at} || \
+             ', prev 0/0, desc: {description}', '')"
+        )
+    };
+    if !plain::has_pgbackrest() {
+        return;
+    }
+    let mut cluster = start(3, "--backup {repository}").await;
+    cluster.await_first_backup().await;
+    cluster
+        .sql("CREATE ROLE app; CREATE TABLE t AS SELECT generate_series(1, 2) AS n")
+        .await;
+    let commit = "COMMIT 2099-01-01 00:00:00.000000 UTC";
+    cluster
+        .sql(&emit("Transaction", "pg_current_wal_insert_lsn() + 8", commit))
+        .await;
+    cluster.sql("INSERT INTO t SELECT generate_series(3, 102)").await;
+    let time = cluster.sql("SELECT now()::text").await;
+    cluster.sql("DELETE FROM t").await;
+
+    let old = await_redundancy(&cluster).await;
+    let end = cluster.sql(&emit("Heap", "'0/1000028'", "x")).await;
+    for standby in cluster.others(old) {
+        let sql = format!("SELECT pg_last_wal_receive_lsn() >= '{end}'");
+        let has_it = async || cluster.nodes[standby].postgres.sql(&sql).await.as_deref() == Ok("t");
+        cluster.until("the message is received", WAIT_S, has_it).await;
+    }
+    cluster.nodes[old].kill_all();
+    let new = cluster.await_primary(WAIT_S, |node| node != old).await;
+    cluster.nodes[old].start();
+    await_redundancy(&cluster).await;
+
+    let time = time.replace(' ', "T");
+    cluster.nodes[new]
+        .command(&format!("restore --to {time} --force"))
+        .await;
+    assert_eq!(cluster.sql("SELECT count(*) FROM t").await, "102");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_major_upgrade_and_its_rollback_lose_nothing() {
     let Some(new) = plain::newer_major() else {

@@ -543,7 +543,6 @@ fn found(words: &[(String, String)]) -> DataDir {
             checkpoint: Lsn(0),
             redo: Lsn(0x28),
             segment: 0,
-            page: 0,
             wal_log_hints: true,
             checksums: true,
             at_least: BTreeMap::new(),

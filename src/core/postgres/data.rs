@@ -40,8 +40,6 @@ pub struct Control {
     pub redo: Lsn,
     /// The size of a WAL segment in bytes.
     pub segment: u64,
-    /// The size of a WAL page in bytes.
-    pub page: u64,
     /// `wal_log_hints` is on.
     pub wal_log_hints: bool,
     /// Data checksums are enabled.

@@ -368,7 +368,11 @@ impl Input {
             .catalog(stanza, self.state.timeline().unwrap_or_default())
             .await?;
         let since_us = filter.since_us;
-        let mut search = Search::new(self.ops.session.relation_names().await?, filter);
+        let mut search = Search::new(
+            self.ops.session.relation_names().await?,
+            filter,
+            self.ops.postgres.version().major,
+        );
         repository.search(&catalog, since_us, &mut search).await?;
         Ok(search.findings.into())
     }

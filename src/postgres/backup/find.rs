@@ -1,16 +1,17 @@
-//! Reads the archived WAL with pg_waldump, for `procedure::restore::find`.
+//! Reads the archived WAL, one segment at a time.
 
 use super::repository::{Repository, SHORT};
-use crate::wal::end::waldump;
+use crate::wal::end::segment_name;
+use crate::wal::segments::{Ended, Segments};
 use crate::{PostgresError, Session, files};
 use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, transient};
 use matriarch_core::procedure::backup::catalog::Catalog;
-use matriarch_core::procedure::restore::find::{RelationFile, Search, record};
+use matriarch_core::procedure::restore::find::Search;
+use matriarch_wal::{Reader, Record, RelationFile};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::ops::ControlFlow;
+use std::path::Path;
 
-/// The most bytes of WAL that are fetched at a time.
-const BATCH: u64 = 128 << 20;
 /// How much earlier the search begins, microseconds: transactions begin before their commits, and names are logged once in a checkpoint cycle.
 const MARGIN_US: i64 = 1_800_000_000;
 /// The OID, the file number and the name of each relation; the name is empty unless it is a table.
@@ -19,14 +20,6 @@ const RELATIONS: &str = "SELECT c.oid, pg_catalog.pg_relation_filenode(c.oid), C
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'm', 'p', 'i', 't', 'S')";
 
 const UNREADABLE: &str = "could not read WAL from the archive";
-
-/// A part of the WAL.
-pub(super) enum Read<'a> {
-    /// A whole segment, before its records.
-    Segment(&'a [u8]),
-    /// A record, as pg_waldump prints it.
-    Line(&'a str),
-}
 
 impl Session {
     /// The names of the databases and their relations. A database that cannot be read is left out.
@@ -69,13 +62,9 @@ impl Repository {
         let from = self
             .bisect(catalog, window, since_us.saturating_sub(MARGIN_US))
             .await?;
-        let major = self.postgres.version().major;
-        let read = |part: Read<'_>| {
-            match part {
-                Read::Segment(bytes) => search.read_names(bytes, major),
-                Read::Line(line) => search.feed(line),
-            }
-            true
+        let read = |record: &Record<'_>| {
+            search.feed(record);
+            ControlFlow::Continue(())
         };
         self.read_wal(catalog, from, read).await
     }
@@ -84,7 +73,9 @@ impl Repository {
     pub async fn require_readable(&self, catalog: &Catalog) -> Result<(), Failure> {
         let backup = catalog.choose(&RecoveryTarget::Latest)?;
         let read = self
-            .read_wal(catalog, catalog.floor(backup.wal.start), |_| true)
+            .read_wal(catalog, catalog.floor(backup.wal.start), |_| {
+                ControlFlow::Continue(())
+            })
             .await;
         read.map_err(|why| {
             transient!(
@@ -100,68 +91,50 @@ impl Repository {
         files::make_private_dir(&scratch.0, self.postgres.owner()).map(|()| scratch)
     }
 
-    /// Passes the WAL from the start of this segment up to the first missing one to `each`, for as long as that returns `true`.
+    /// Passes the records from the start of this segment up to the first missing one to `each`, until that breaks.
     pub(super) async fn read_wal(
         &self,
         catalog: &Catalog,
         start: Lsn,
-        mut each: impl FnMut(Read<'_>) -> bool + Send,
+        mut each: impl FnMut(&Record<'_>) -> ControlFlow<()> + Send,
     ) -> Result<(), Failure> {
-        let size = catalog.segment;
         let end = catalog.reach(start);
         let scratch = self.scratch()?;
-        // The last record that was read. Each batch begins with it, because the next one may continue in a later segment.
-        let mut last = None;
-        let mut fetched = start.0;
-        let mut continues = true;
-        while continues && fetched < end.0 {
-            let from = last.unwrap_or(start);
-            let until = (fetched + (fetched - start.0).min(BATCH).max(size)).min(end.0);
-            while fetched < until {
-                let path = self.fetch(catalog, Lsn(fetched), &scratch.0).await?;
-                each(Read::Segment(&read_segment(catalog, Lsn(fetched), path).await?));
-                fetched += size;
-            }
-            let read = |line: &str| {
-                if let Some((.., at, _)) = record(line).filter(|(.., at, _)| Some(*at) > last) {
-                    last = Some(at);
-                    continues = each(Read::Line(line));
-                }
-            };
-            let program = waldump(&scratch.0, catalog.timeline, from.0..until, size, false).env("TZ", "UTC");
-            let program = if self.is_background {
-                program.in_background()
-            } else {
-                program
-            };
-            let outcome = self.postgres.binaries().watch(program, read, |_| ()).await?;
-            // It fails at a record that continues after the batch.
-            let is_at_end = ["could not find file", "could not find a valid record"]
-                .iter()
-                .any(|text| outcome.last_lines.contains(text));
-            if continues && !outcome.success && !is_at_end && last.is_none_or(|last| last.0 + size < until) {
-                return Err(transient!(
-                    "{UNREADABLE} after {}: {}",
-                    last.unwrap_or(from),
-                    outcome.last_lines
-                ));
-            }
-            for at in (catalog.floor(from).0..catalog.floor(last.unwrap_or(from)).0)
-                .step_by(usize::try_from(size).unwrap_or(usize::MAX))
-            {
-                files::remove_file(&scratch.0.join(local_name(catalog, Lsn(at))))?;
+        let mut reader = Reader::after(start.0, catalog.segment);
+        while reader.position() < end.0 {
+            let read = self.read_segment(catalog, &scratch.0, &mut reader, &mut each);
+            if read.await?.is_break() {
+                break;
             }
         }
         Ok(())
     }
 
-    /// Fetches the segment at this position into a directory, under the name that pg_waldump expects.
-    pub(super) async fn fetch(&self, catalog: &Catalog, at: Lsn, dir: &Path) -> Result<PathBuf, Failure> {
-        let path = dir.join(local_name(catalog, at));
-        let fetched = self.get(&catalog.segment_name(at), &path).await;
-        fetched
-            .map(|()| path)
-            .map_err(|why| transient!("{UNREADABLE}: {why}"))
+    /// Fetches the reader's next segment into a directory, and passes the records that end in it to `each`.
+    pub(super) async fn read_segment(
+        &self,
+        catalog: &Catalog,
+        dir: &Path,
+        reader: &mut Reader,
+        each: impl FnMut(&Record<'_>) -> ControlFlow<()> + Send,
+    ) -> Result<ControlFlow<()>, Failure> {
+        let start = reader.position();
+        let name = catalog.segment_name(Lsn(start));
+        let timeline = catalog.timeline;
+        // The segments of its ancestors get the name of the catalog's timeline.
+        let path = dir.join(segment_name(timeline, start, catalog.segment));
+        let fetched = self.get(&name, &path).await;
+        fetched.map_err(|why| transient!("{UNREADABLE}: {why}"))?;
+        let ended = Segments { dir, timeline }.read_whole(reader, each).await?;
+        files::remove_file(&path)?;
+        match ended {
+            Ended::AtLimit => Ok(ControlFlow::Continue(())),
+            Ended::ByRequest => Ok(ControlFlow::Break(())),
+            Ended::At(fault) => Err(transient!(
+                "{UNREADABLE} after {}, in segment {name}: {fault}",
+                Lsn(reader.end().unwrap_or(start))
+            )),
+        }
     }
 
     /// Copies a file of the archive.
@@ -173,26 +146,4 @@ impl Repository {
         )
         .await
     }
-}
-
-/// The contents of the fetched segment of this position.
-async fn read_segment(catalog: &Catalog, at: Lsn, path: PathBuf) -> Result<Vec<u8>, Failure> {
-    let read = move || {
-        let _as_owner = files::as_owner();
-        std::fs::read(&path).map_err(PostgresError::file("read the file", &path))
-    };
-    let bytes = files::run_blocking(read).await?;
-    if bytes.len() as u64 == catalog.segment {
-        Ok(bytes)
-    } else {
-        Err(transient!(
-            "{UNREADABLE}: segment {} is truncated",
-            catalog.segment_name(at)
-        ))
-    }
-}
-
-/// pg_waldump reads one timeline, so the segments of its ancestors get its name.
-fn local_name(catalog: &Catalog, at: Lsn) -> String {
-    matriarch_core::cluster::WalFile::Segment(catalog.timeline, at).name(catalog.segment)
 }

@@ -1,17 +1,14 @@
 //! Finds a recovery target in the archived WAL, for `procedure::restore::moment`.
 
-use super::find::Read;
 use super::repository::{Repository, Stanza};
-use crate::files;
-use crate::wal::end::waldump;
 use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, Timeline, permanent};
 use matriarch_core::procedure::backup::catalog::{BackupInfo, Catalog};
-use matriarch_core::procedure::restore::find::record;
 use matriarch_core::procedure::restore::moment::{
-    End, Neighbors, TimeSearch, ambiguous, in_production, last_commit, transaction_end,
+    End, Neighbors, TimeSearch, ambiguous, in_production, last_commit,
 };
+use matriarch_wal::{Event, Reader, Record};
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 /// Restore points by their timelines and positions, each with the time of the transaction before it.
 type RestorePoints = BTreeMap<(Timeline, Lsn), Option<i64>>;
@@ -235,11 +232,8 @@ impl Repository {
     ) -> Result<TimeSearch, Failure> {
         let from = self.bisect(catalog, stretch, us).await?;
         let mut search = TimeSearch::new(us);
-        let read = |part: Read<'_>| {
-            if let Read::Line(line) = part {
-                search.feed(line);
-            }
-            search.next.is_none()
+        let read = |record: &Record<'_>| {
+            search.feed(Lsn(record.start), record.transaction_end().map(|end| end.at_us))
         };
         self.read_wal(catalog, from, read).await?;
         Ok(search)
@@ -261,18 +255,16 @@ impl Repository {
             let middle = low.midpoint(high);
             let mut first = None;
             for number in middle..high {
-                let at = number * size;
-                let Ok(path) = self.fetch(catalog, Lsn(at), &scratch.0).await else {
-                    break;
+                let find = |record: &Record<'_>| match record.transaction_end() {
+                    Some(end) => {
+                        first = Some((number, end.at_us));
+                        ControlFlow::Break(())
+                    }
+                    None => ControlFlow::Continue(()),
                 };
-                let read = |line: &str| first = first.or(transaction_end(line).map(|(_, us)| (number, us)));
-                let program = waldump(&scratch.0, catalog.timeline, at..at + size, size, false);
-                let program = program
-                    .args(["--rmgr=Transaction", "--limit=100"])
-                    .env("TZ", "UTC");
-                self.postgres.binaries().watch(program, read, |_| ()).await?;
-                files::remove_file(&path)?;
-                if first.is_some() {
+                let mut reader = Reader::after(number * size, size);
+                let read = self.read_segment(catalog, &scratch.0, &mut reader, find).await;
+                if !matches!(read, Ok(ControlFlow::Continue(()))) {
                     break;
                 }
             }
@@ -298,15 +290,16 @@ impl Repository {
             .into_iter()
             .filter(|stretch| stretch.end > from)
         {
-            let read = |part: Read<'_>| {
-                let Read::Line(line) = part else { return true };
-                last_us = transaction_end(line).map(|(_, us)| us).or(last_us);
-                if let Some(("XLOG", _, at, description)) = record(line)
-                    && description.strip_prefix("RESTORE_POINT ") == Some(name)
-                {
-                    found.insert((catalog.timeline_at(at), at), last_us);
+            let read = |record: &Record<'_>| {
+                let at = Lsn(record.start);
+                match record.event() {
+                    Some(Event::TransactionEnd(end)) => last_us = Some(end.at_us),
+                    Some(Event::RestorePoint(point)) if point == name.as_bytes() => {
+                        found.insert((catalog.timeline_at(at), at), last_us);
+                    }
+                    _ => {}
                 }
-                true
+                ControlFlow::Continue(())
             };
             self.read_wal(catalog, stretch.start.max(catalog.floor(from)), read)
                 .await?;

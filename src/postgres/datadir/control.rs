@@ -36,7 +36,6 @@ fn parse(text: &str) -> Result<Control, PostgresError> {
         checkpoint: field(&fields, "Latest checkpoint location")?,
         redo: field(&fields, "Latest checkpoint's REDO location")?,
         segment: field(&fields, "Bytes per WAL segment")?,
-        page: field(&fields, "WAL block size")?,
         wal_log_hints: field::<String>(&fields, "wal_log_hints setting")? == "on",
         checksums: field::<u32>(&fields, "Data page checksum version")? != 0,
         at_least: STANDBY_MINIMUMS

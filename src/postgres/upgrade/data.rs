@@ -13,7 +13,7 @@ use crate::wal::timelines::history_path;
 use crate::{Exchange, InstanceKind, Postgres, PostgresError, Purpose, SideDir, Tablespace, binaries, files};
 use matriarch_base::clock;
 use matriarch_base::sql::Rights;
-use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
+use matriarch_core::cluster::{Endpoint, Timeline};
 use tokio::sync::watch;
 
 use nix::sys::signal::{Signal, kill};
@@ -308,37 +308,6 @@ impl UpgradeData {
             .filter(|name| !name.contains('.'))
             .map(str::to_owned)
             .collect())
-    }
-
-    /// The commits in the WAL of the stopped server after this position, one line each.
-    pub async fn commits_after(&self, from: Lsn) -> Result<Vec<String>, PostgresError> {
-        let control = self.postgres.control().await?;
-        let program = Program::new("pg_waldump", Duration::from_secs(10))
-            .arg("--path")
-            .arg(self.postgres.data_dir().join("pg_wal"))
-            .arg(format!("--timeline={}", control.timeline.0))
-            .arg(format!("--start={from}"))
-            .arg("--rmgr=Transaction");
-        let mut commits = Vec::new();
-        let on_line = |line: &str| {
-            if line.contains("COMMIT") {
-                commits.push(line.trim().to_owned());
-            }
-        };
-        // It ends with an error at the end of WAL.
-        let mut ended = String::new();
-        let finished = self
-            .postgres
-            .binaries()
-            .watch(program, on_line, |line| ended = line.to_owned())
-            .await?;
-        let complete =
-            finished.success || ended.contains("error in WAL record") || ended.contains("invalid record");
-        if complete {
-            Ok(commits)
-        } else {
-            Err(Program::failed("pg_waldump", finished.last_lines))
-        }
     }
 
     /// Exchanges its data with that of a target instance; both servers must be down. See [`Exchange`] for `journal`. Blocking.

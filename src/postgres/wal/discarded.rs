@@ -3,13 +3,16 @@
 //! Each copy is a directory `<timeline>-<end of WAL>` in `<data_dir>.discarded-wal`. Where nothing can be created beside the data
 //! directory, they are in `discarded-wal` in the daemon's own directory: pg_rewind would remove them from the data directory.
 
-use super::end::{contiguous_range, segment_name};
+use super::end::{first_present, segment_name};
+use super::segments::Segments;
 use crate::{ClusterHistory, DataDir, Postgres, PostgresError, files};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Lsn, Timeline, WalEnd};
+use matriarch_wal::{Reader, Record};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -87,9 +90,18 @@ impl DiscardedWal {
             let is_discarded =
                 |(of, at): &&(Timeline, u64)| *of == timeline && at + size > from && *at < until.0;
             let starts: BTreeSet<u64> = present.iter().filter(is_discarded).map(|(_, at)| *at).collect();
-            if let Some((start, stop)) = contiguous_range(&starts, from, size) {
-                let count = |line: &str| commits += u64::from(is_commit(line));
-                wal.dump(timeline, start..stop.min(until.0), size, count).await?;
+            if let Some(start) = first_present(&starts, from, size) {
+                let count = |record: &Record<'_>| {
+                    commits += u64::from(record.transaction_end().is_some_and(|end| end.is_commit));
+                    ControlFlow::Continue(())
+                };
+                let segments = Segments {
+                    dir: &wal.dir(),
+                    timeline,
+                };
+                segments
+                    .read(&mut Reader::after(start, size), until.0, count)
+                    .await?;
             }
             names.extend(starts.iter().map(|at| segment_name(timeline, *at, size)));
             from = until.0;
@@ -245,11 +257,6 @@ impl Store {
         io::copy(&mut source, &mut target)?;
         target.sync_all()
     }
-}
-
-/// Whether a line of pg_waldump is a commit record.
-fn is_commit(line: &str) -> bool {
-    line.starts_with("rmgr: Transaction ") && line.contains(", desc: COMMIT")
 }
 
 #[cfg(test)]

@@ -1,76 +1,15 @@
-//! Finds the end of a stopped server's WAL: the end of its last complete record, read with pg_waldump.
-//!
-//! The position follows the convention of `pg_current_wal_flush_lsn`: an end at a page boundary lies before the next page's
-//! header, so that the position of a standby that received everything does not compare as lower.
+//! Finds the end of a stopped server's WAL: the end of its last complete record.
 
-use crate::Control;
-use crate::WalOnDisk;
-use crate::run::Program;
-use crate::{DataDir, Postgres, PostgresError, files};
+use super::segments::Segments;
+use crate::{Control, DataDir, Postgres, PostgresError, WalOnDisk, files};
 use matriarch_core::cluster::{Lsn, Timeline, WalEnd, WalFile};
+use matriarch_wal::{Reader, Record};
 use std::collections::BTreeSet;
-use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
 
-/// Long enough to read all WAL since the last checkpoint.
-const DEADLINE: Duration = Duration::from_secs(120);
 /// Reading starts this many bytes before the hint, and further back if no complete record begins there.
 const BEFORE_HINT: [u64; 3] = [256 << 10, 2 << 20, 32 << 20];
-/// Sizes in bytes of the header of a segment's first page and of every other page.
-const HEADERS: (u64, u64) = (40, 24);
-
-/// A record as pg_waldump prints it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Record {
-    pub(crate) at: Lsn,
-    pub(crate) length: u64,
-    pub(super) switches: bool,
-}
-
-impl Record {
-    /// Parses `rmgr: XLOG  len (rec/tot): 114/ 114, tx: 0, lsn: 0/02000060, prev 0/02000028, desc: ...`.
-    fn parse(line: &str) -> Option<Self> {
-        let (head, description) = line.split_once(", desc: ")?;
-        let length = head
-            .split_once("len (rec/tot):")?
-            .1
-            .split_once('/')?
-            .1
-            .split_once(',')?
-            .0
-            .trim()
-            .parse()
-            .ok()?;
-        let at = head.split_once(", lsn: ")?.1.split_once(',')?.0.parse().ok()?;
-        let switches = head.starts_with("rmgr: XLOG ") && description.starts_with("SWITCH");
-        Some(Self { at, length, switches })
-    }
-
-    /// The end of the record: its length excludes the page headers inside it, and a switch record fills its segment.
-    pub(crate) fn end(self, control: &Control) -> Lsn {
-        let page = control.page.max(1);
-        let segment = control.segment.max(1);
-        let mut end = self.at.0;
-        let mut left = self.length;
-        loop {
-            let room = page - end % page;
-            if left <= room {
-                end += left;
-                break;
-            }
-            left -= room;
-            end += room;
-            end += header_size(end, control);
-        }
-        end = end.next_multiple_of(8);
-        Lsn(if self.switches {
-            end.next_multiple_of(segment)
-        } else {
-            end
-        })
-    }
-}
 
 /// The server's WAL: its segments, and the timelines that they belong to.
 #[derive(Clone)]
@@ -153,35 +92,55 @@ impl Wal {
             .flat_map(|hint| BEFORE_HINT.map(|bytes| hint.0.saturating_sub(bytes)))
             .filter(|near| *near > control.redo.0)
             .collect::<Vec<_>>();
+        let dir = &self.dir();
         for from in near.into_iter().chain([control.redo.0]) {
-            let Some((start, stop)) = contiguous_range(own, from, control.segment) else {
+            let Some(start) = first_present(own, from, control.segment) else {
                 continue;
             };
-            let mut last = None;
-            let keep = |line: &str| last = Record::parse(line).or(last);
-            self.dump(timeline, start..stop, control.segment, keep).await?;
-            if let Some(record) = last {
-                return Ok(Some(record.end(control)));
+            let reader = if start == control.redo.0 {
+                Reader::at_record(start, control.segment)
+            } else {
+                Reader::after(start, control.segment)
+            };
+            let mut reader = reader.of_system(control.system_id);
+            Segments { dir, timeline }.validate(&mut reader, u64::MAX).await?;
+            if let Some(end) = reader.end() {
+                return Ok(Some(Lsn(end)));
             }
         }
         Ok(None)
     }
 
-    /// Passes pg_waldump's line for each valid record in a range to `each`; `segment` is the size of a segment in bytes.
-    pub(super) async fn dump(
-        &self,
-        timeline: Timeline,
-        range: Range<u64>,
-        segment: u64,
-        each: impl FnMut(&str) + Send,
-    ) -> Result<(), PostgresError> {
-        let program = waldump(&self.dir(), timeline, range, segment, false);
-        // pg_waldump ends with an error or at the end of the last file; the records before that count.
-        let finished = self.postgres.binaries().watch(program, each, |_| ()).await?;
-        if finished.was_interrupted() {
-            return Err(Program::failed("pg_waldump", finished.last_lines));
+    /// The first commit from a position on in the WAL of a server that was shut down: its transaction ID and its position.
+    ///
+    /// # Errors
+    /// There is none, but the records do not lead to the shutdown checkpoint.
+    pub async fn first_commit_after(&self, from: Lsn) -> Result<Option<(u32, Lsn)>, PostgresError> {
+        let control = self.postgres.control().await?;
+        let mut found = None;
+        let find = |record: &Record<'_>| match record.transaction_end() {
+            Some(end) if end.is_commit => {
+                found = Some((end.xid, Lsn(record.start)));
+                ControlFlow::Break(())
+            }
+            _ => ControlFlow::Continue(()),
+        };
+        let segments = Segments {
+            dir: &self.dir(),
+            timeline: control.timeline,
+        };
+        let mut reader = Reader::after(from.0, control.segment);
+        segments.read(&mut reader, u64::MAX, find).await?;
+        if found.is_none() && reader.end() <= Some(control.checkpoint.0) {
+            let why = format!(
+                "no valid records lead from {from} to the checkpoint at {}",
+                control.checkpoint
+            );
+            return Err(PostgresError::file("read the WAL", segments.dir)(
+                std::io::Error::other(why),
+            ));
         }
-        Ok(())
+        Ok(found)
     }
 
     /// The timeline and start of every segment file, including recycled ones.
@@ -191,41 +150,6 @@ impl Wal {
             .iter()
             .filter_map(|name| segment_of(name, segment))
             .collect())
-    }
-}
-
-/// pg_waldump for a range of the segments in `dir`; `quiet`: it only validates the records, which is several times faster.
-pub(crate) fn waldump(
-    dir: &Path,
-    timeline: Timeline,
-    range: Range<u64>,
-    segment: u64,
-    quiet: bool,
-) -> Program {
-    let files = [range.start, range.end.saturating_sub(1)].map(|at| segment_name(timeline, at, segment));
-    Program::new("pg_waldump", DEADLINE)
-        .args(quiet.then(|| "--quiet".to_owned()))
-        .arg("-p")
-        .arg(dir)
-        .args([
-            format!("-t{}", timeline.0),
-            format!("-s{}", Lsn(range.start)),
-            format!("-e{}", Lsn(range.end)),
-        ])
-        // Without file names, pg_waldump takes the segment size from any segment it finds, and fails if that one was
-        // preallocated and is still empty.
-        .args(files)
-}
-
-/// The size in bytes of the page header that begins at a position; zero inside a page.
-pub(super) fn header_size(at: u64, control: &Control) -> u64 {
-    match (
-        at.is_multiple_of(control.segment),
-        at.is_multiple_of(control.page),
-    ) {
-        (true, _) => HEADERS.0,
-        (_, true) => HEADERS.1,
-        _ => 0,
     }
 }
 
@@ -242,22 +166,14 @@ pub(crate) fn segment_of(name: &str, segment: u64) -> Option<(Timeline, u64)> {
     }
 }
 
-/// The range that can be read from segments without a gap: it starts at `from`, or at the timeline's first segment after it.
-pub(super) fn contiguous_range(own: &BTreeSet<u64>, from: u64, segment: u64) -> Option<(u64, u64)> {
-    let first = from - from % segment.max(1);
-    let (start, mut next) = if own.contains(&first) {
-        (from, first)
-    } else {
-        own.range(first..).next().map(|at| (*at, *at))?
-    };
-    while own.contains(&next) {
-        next += segment;
-    }
-    Some((start, next))
+/// `from` if its segment is among these, or else the start of the first later one.
+pub(super) fn first_present(own: &BTreeSet<u64>, from: u64, segment: u64) -> Option<u64> {
+    let first = own.range(from - from % segment.max(1)..).next()?;
+    Some(from.max(*first))
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
 
     #[test]
@@ -269,64 +185,12 @@ pub(crate) mod tests {
         assert_eq!(segment_of(&name, 16 << 20), Some((timeline, 0x12_0300_0000)));
     }
 
-    pub fn control() -> Control {
-        Control {
-            lineage: None,
-            standby: false,
-            system_id: 1,
-            timeline: Timeline(1),
-            recovery_timeline: Timeline(0),
-            state: String::new(),
-            checkpoint: Lsn(0),
-            redo: Lsn(0),
-            segment: 16 << 20,
-            page: 8192,
-            wal_log_hints: true,
-            at_least: Default::default(),
-            checksums: true,
-        }
-    }
-
     #[test]
-    fn records() {
-        let line = "rmgr: XLOG        len (rec/tot):    114/   114, tx:          0, lsn: 0/02000060, prev \
-             0/02000028, desc: CHECKPOINT_ONLINE redo 0/2000028";
-        let record = Record::parse(line).unwrap();
-        assert_eq!(
-            record,
-            Record {
-                at: Lsn(0x0200_0060),
-                length: 114,
-                switches: false
-            }
-        );
-        assert_eq!(record.end(&control()).to_string(), "0/20000D8");
-        let over = Record {
-            at: Lsn(0x0200_1FF0),
-            length: 32,
-            switches: false,
-        };
-        assert_eq!(over.end(&control()), Lsn(0x0200_2000 + 24 + 16));
-        let exact = Record {
-            at: Lsn(0x0200_1FE0),
-            length: 32,
-            switches: false,
-        };
-        assert_eq!(exact.end(&control()), Lsn(0x0200_2000));
-        let switch = Record {
-            at: Lsn(0x0200_1000),
-            length: 24,
-            switches: true,
-        };
-        assert_eq!(switch.end(&control()), Lsn(0x0300_0000));
-    }
-
-    #[test]
-    fn runs_of_segments() {
+    fn reading_begins_in_the_first_segment_that_exists() {
         let own = BTreeSet::from([16, 32, 48, 80]);
-        assert_eq!(contiguous_range(&own, 20, 16), Some((20, 64)));
-        assert_eq!(contiguous_range(&own, 5, 16), Some((16, 64)));
-        assert_eq!(contiguous_range(&own, 96, 16), None);
+        assert_eq!(first_present(&own, 20, 16), Some(20));
+        assert_eq!(first_present(&own, 5, 16), Some(16));
+        assert_eq!(first_present(&own, 96, 16), None);
         assert_eq!(
             segment_of("000000030000000100000002", 16 << 20),
             Some((Timeline(3), (1 << 32) + (2 << 24)))

@@ -9,4 +9,5 @@ pub(super) mod incomplete_segments;
 pub(super) mod oldest;
 pub(super) mod restore_gate;
 mod rewound;
+pub(super) mod segments;
 pub(super) mod timelines;

@@ -129,14 +129,7 @@ fn bin_dir_must_contain_all_required_binaries() {
         .parent()
         .unwrap()
         .to_owned();
-    for program in [
-        "initdb",
-        "pg_ctl",
-        "pg_basebackup",
-        "pg_rewind",
-        "pg_controldata",
-        "pg_waldump",
-    ] {
+    for program in ["initdb", "pg_ctl", "pg_basebackup", "pg_rewind", "pg_controldata"] {
         assert!(dir.join(program).is_file(), "{program} in {}", dir.display());
     }
     let incomplete = site.path().join("bin");
@@ -159,13 +152,13 @@ async fn an_untested_version_must_pass_the_self_test() {
     let cases = [
         ("", "", None),
         (
-            "pg_waldump",
-            r#""$real" "$@" | sed 's/lsn:/position:/'; exit"#,
-            Some("pg_waldump is not understood"),
+            "pg_controldata",
+            r#"printf '\0\0' | dd of="$2"/pg_wal/000000010000000000000001 conv=notrunc status=none"#,
+            Some("the format of its WAL is not understood"),
         ),
         (
-            "pg_waldump",
-            r#""$real" "$@" | sed -E 's,/ +[0-9]+,/ 24,'; exit"#,
+            "pg_controldata",
+            r#"[ ! -e "$2"/pg_wal/00000005.history ] || printf '1\t0/1000028\tx\n' >"$2"/pg_wal/00000005.history"#,
             Some("which was read as the end of its WAL"),
         ),
         (

@@ -10,3 +10,4 @@ mod streams;
 mod tls;
 mod unreadable;
 mod wal_end;
+mod wal_records;

@@ -1,4 +1,4 @@
-//! Finds destructive transactions in the output of pg_waldump.
+//! Finds destructive transactions in the WAL.
 //!
 //! | event | records of one committed transaction |
 //! |---|---|
@@ -9,9 +9,11 @@
 //! | `DROP DATABASE` | an update in place of `pg_database` without a transaction, then the removal of its directory |
 //!
 //! Records name files, not tables, and the catalog no longer has a dropped table. But a change of a page logs the whole page once after
-//! each checkpoint, so the WAL before a drop contains the table's row of `pg_class`, unless `wal_compression` hides it.
+//! each checkpoint, so the WAL before a drop contains the table's row of `pg_class`, unless `wal_compression` hides it. Only
+//! records of `pg_class` are searched for such rows: any role can put bytes of its choice into others.
 
 use crate::cluster::Lsn;
+use matriarch_wal::{Event, Record, RelationFile, TransactionEnd};
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -33,9 +35,6 @@ const FIRST_USER_FILE: u32 = 16384;
 
 /// Maximum number of names that are read from the WAL.
 const MAX_NAMES: usize = 200_000;
-
-/// A file of a relation: the OID of its database, and its file number. The number 0 stands for the database itself.
-pub type RelationFile = (u32, u32);
 
 /// A transaction that may have been a mistake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,50 +64,18 @@ struct Transaction {
 
 /// The state of a search.
 pub struct Search {
-    /// The name of each known file; empty for an index, a TOAST table or a sequence.
+    /// The name of each known file; empty for an index, a TOAST table or a sequence. The file number 0 stands for the database itself.
     names: BTreeMap<RelationFile, String>,
-    /// The same from rows of `pg_class` in the WAL, which do not say to which database they belong.
-    logged: BTreeMap<u32, String>,
+    /// The same from rows of `pg_class` in the WAL, without the names of the schema and the database.
+    logged: BTreeMap<RelationFile, String>,
     filter: Filter,
-    open: BTreeMap<u64, Transaction>,
+    /// The major version of the server.
+    major: u32,
+    open: BTreeMap<u32, Transaction>,
     /// The last update in place of `pg_database`, until another record changes that table.
     inplace: Option<Lsn>,
     /// The findings, oldest first.
     pub findings: VecDeque<Finding>,
-}
-
-/// The resource manager, transaction ID, position and description of a line of pg_waldump.
-pub fn record(line: &str) -> Option<(&str, u64, Lsn, &str)> {
-    let (head, description) = line.split_once(", desc: ")?;
-    let field = |name| Some(head.split_once(name)?.1.split(',').next()?.trim());
-    Some((
-        head.split_whitespace().nth(1)?,
-        field(" tx:")?.parse().ok()?,
-        field(" lsn:")?.parse().ok()?,
-        description,
-    ))
-}
-
-/// The last two numbers of a path such as `1663/5/16384` or `base/5/16384`.
-fn file(path: &str) -> Option<RelationFile> {
-    let mut parts = path.rsplit('/');
-    let number = parts.next()?.parse().ok()?;
-    Some((parts.next()?.parse().ok()?, number))
-}
-
-/// The words of a part of a commit record, such as `; rels: ...`.
-fn listed<'a>(description: &'a str, label: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let part = description.split_once(label).map_or("", |(_, rest)| rest);
-    part.split(';').next().unwrap_or_default().split_whitespace()
-}
-
-/// The time in the record of a commit or an abort, microseconds since 1970.
-pub(super) fn time(description: &str) -> Option<i64> {
-    let (head, _) = description.split_once(" UTC")?;
-    let time: jiff::Timestamp = format!("{}Z", head.get(head.len().checked_sub(26)?..)?)
-        .parse()
-        .ok()?;
-    Some(time.as_microsecond())
 }
 
 /// What a search looks for.
@@ -146,45 +113,57 @@ impl Filter {
 
 impl Search {
     /// Begins a search; `names` are those of the relations that exist now.
-    pub fn new(names: BTreeMap<RelationFile, String>, filter: Filter) -> Self {
+    pub fn new(names: BTreeMap<RelationFile, String>, filter: Filter, major: u32) -> Self {
         Self {
             names,
             logged: BTreeMap::new(),
             filter,
+            major,
             open: BTreeMap::new(),
             inplace: None,
             findings: VecDeque::new(),
         }
     }
 
-    /// Processes the rows of `pg_class` in a WAL segment of this major version.
-    pub fn read_names(&mut self, segment: &[u8], major: u32) {
+    /// Processes the next record.
+    pub fn feed(&mut self, record: &Record<'_>) {
+        if let Some(file) = record.file()
+            && self.is_pg_class(&file)
+        {
+            self.read_names(file.0, record.body);
+        }
+        if let Some(event) = record.event() {
+            self.apply(record.xid, Lsn(record.start), event);
+        }
+    }
+
+    fn is_pg_class(&self, file: &RelationFile) -> bool {
+        let name = self.names.get(file);
+        file.1 == PG_CLASS || name.is_some_and(|name| name.starts_with("pg_catalog.pg_class "))
+    }
+
+    /// Processes the rows in a record of this database's `pg_class`.
+    fn read_names(&mut self, database: u32, record: &[u8]) {
         // The offset of `relisshared`, which is followed by `relpersistence` and `relkind`.
-        let shared = if major >= 18 { 117 } else { 113 };
+        let shared = if self.major >= 18 { 117 } else { 113 };
         for at in [b"\0p", b"\0u"]
             .into_iter()
-            .flat_map(|pattern| memmem::find_iter(segment, pattern))
+            .flat_map(|pattern| memmem::find_iter(record, pattern))
         {
-            let row = at
-                .checked_sub(shared)
-                .and_then(|start| segment.get(start..at + 3));
-            if let Some((numbers, name)) = row.and_then(class_row).filter(|_| self.logged.len() < MAX_NAMES) {
-                self.logged.extend(numbers.map(|number| (number, name.clone())));
+            let row = at.checked_sub(shared).and_then(|start| record.get(start..at + 3));
+            if let Some((numbers, name)) = row.and_then(class_row)
+                && self.logged.len() < MAX_NAMES
+            {
+                self.logged
+                    .extend(numbers.map(|number| ((database, number), name.clone())));
             }
         }
     }
 
-    /// Processes the next line, which pg_waldump has printed with the time zone UTC.
-    pub fn feed(&mut self, line: &str) {
-        let Some((manager, xid, at, description)) = record(line) else {
-            return;
-        };
-        let kind = description.split([' ', '+']).next().unwrap_or_default();
-        let block = || file(description.split_once("blkref #0: rel ")?.1.split(' ').next()?);
-        match (manager, kind) {
-            ("Heap", "INPLACE") if block() == Some((0, PG_DATABASE)) => self.inplace = Some(at),
-            ("Heap", "DELETE") => {
-                let Some(file) = block() else { return };
+    fn apply(&mut self, xid: u32, at: Lsn, event: Event<'_>) {
+        match event {
+            Event::UpdateInPlace((0, PG_DATABASE)) => self.inplace = Some(at),
+            Event::Delete(file) => {
                 let open = self.open.entry(xid).or_default();
                 *open.deletes.entry(file).or_default() += 1;
                 if file == (0, PG_DATABASE) {
@@ -197,73 +176,39 @@ impl Search {
                     );
                 }
             }
-            ("Standby", "LOCK") => {
-                let words: Vec<&str> = description.split_whitespace().collect();
-                if let [_, "xid", owner, "db", database, "rel", oid, ..] = words[..]
-                    && let (Ok(owner), Ok(database), Ok(oid)) = (owner.parse(), database.parse(), oid.parse())
-                {
-                    let locked = &mut self.open.entry(owner).or_default().locked;
-                    locked.extend((locked.len() < MAX_LOCKS).then_some((database, oid)));
+            Event::Locks(locks) => {
+                for lock in locks {
+                    let locked = &mut self.open.entry(lock.xid).or_default().locked;
+                    remember(locked, (lock.database, lock.relation));
                 }
             }
-            ("Storage", "CREATE") => {
-                let created = description.split([' ', '_']).nth(1).and_then(file);
-                let known = &mut self.open.entry(xid).or_default().created;
-                known.extend(created.filter(|_| known.len() < MAX_LOCKS));
-            }
-            ("Database", "DROP") => {
-                self.open.entry(xid).or_default().database =
-                    description.rsplit('/').next().and_then(|oid| oid.parse().ok())
-            }
-            ("Transaction", "COMMIT" | "ABORT") => self.end(xid, kind == "COMMIT", at, description),
-            ("Transaction", "COMMIT_PREPARED" | "ABORT_PREPARED") => {
-                let prepared = description
-                    .split([' ', ':'])
-                    .nth(1)
-                    .and_then(|xid| xid.parse().ok());
-                self.end(
-                    prepared.unwrap_or(xid),
-                    kind == "COMMIT_PREPARED",
-                    at,
-                    description,
-                );
-            }
-            _ => {}
+            Event::CreateFile(file) => remember(&mut self.open.entry(xid).or_default().created, file),
+            Event::DropDatabase(oid) => self.open.entry(xid).or_default().database = Some(oid),
+            Event::TransactionEnd(end) => self.end(at, end),
+            Event::UpdateInPlace(_) | Event::RestorePoint(_) => {}
         }
-        if self.open.len() > MAX_OPEN {
+        while self.open.len() > MAX_OPEN {
             self.open.pop_first();
         }
     }
 
-    fn end(&mut self, xid: u64, is_commit: bool, at: Lsn, description: &str) {
-        let mut all = self.open.remove(&xid).unwrap_or_default();
-        for part in listed(description, "; subxacts:").filter_map(|xid| self.open.remove(&xid.parse().ok()?))
-        {
+    fn end(&mut self, at: Lsn, end: TransactionEnd) {
+        let mut all = self.open.remove(&end.xid).unwrap_or_default();
+        for part in end.subtransactions.iter().filter_map(|xid| self.open.remove(xid)) {
             all.created.extend(part.created);
             all.locked.extend(part.locked);
             part.deletes
                 .into_iter()
                 .for_each(|(file, rows)| *all.deletes.entry(file).or_default() += rows);
         }
-        let removed: Vec<RelationFile> = listed(description, "; rels:")
-            .filter_map(file)
-            .filter(|file| !all.created.contains(file))
-            .collect();
-        if !is_commit || removed.is_empty() && all.deletes.is_empty() {
+        let mut removed = end.removed;
+        removed.retain(|file| !all.created.contains(file));
+        let at_us = end.at_us;
+        let is_in_period = (self.filter.since_us..=self.filter.until_us.unwrap_or(i64::MAX)).contains(&at_us);
+        let has_lost_rows = !removed.is_empty() || !all.deletes.is_empty();
+        if !end.is_commit || !has_lost_rows || !is_in_period {
             return;
         }
-        let Some(at_us) = time(description)
-            .filter(|us| (self.filter.since_us..=self.filter.until_us.unwrap_or(i64::MAX)).contains(us))
-        else {
-            return;
-        };
-        let is_pg_class = |file: &RelationFile| {
-            file.1 == PG_CLASS
-                || self
-                    .names
-                    .get(file)
-                    .is_some_and(|name| name.starts_with("pg_catalog.pg_class "))
-        };
         let mut found = Vec::new();
         if let Some((oid, target)) = all.database.zip(all.invalidated_at)
             && self
@@ -273,7 +218,8 @@ impl Search {
         {
             found.push(("DROP DATABASE".to_owned(), self.database(oid), target));
         }
-        let operation = match (all.deletes.keys().any(is_pg_class), !all.created.is_empty()) {
+        let drops = all.deletes.keys().any(|file| self.is_pg_class(file));
+        let operation = match (drops, !all.created.is_empty()) {
             (true, true) => "DROP or rewrite",
             (false, true) => "TRUNCATE",
             (_, false) => "DROP TABLE",
@@ -309,7 +255,7 @@ impl Search {
     /// The name of a table, or an empty one for another kind of relation.
     fn name(&self, file: &RelationFile) -> Option<String> {
         let logged = || {
-            self.logged.get(&file.1).map(|name| {
+            self.logged.get(file).map(|name| {
                 if name.is_empty() {
                     String::new()
                 } else {
@@ -350,6 +296,13 @@ impl Search {
     }
 }
 
+/// Adds a file to one of the lists of a transaction, if there is room.
+fn remember(known: &mut Vec<RelationFile>, file: RelationFile) {
+    if known.len() < MAX_LOCKS && !known.contains(&file) {
+        known.push(file);
+    }
+}
+
 /// The OID, the file number and the name in the bytes of a row of `pg_class` up to `relkind`, if they are one.
 fn class_row(row: &[u8]) -> Option<([u32; 2], String)> {
     const HEAP: u32 = 2;
@@ -365,8 +318,7 @@ fn class_row(row: &[u8]) -> Option<([u32; 2], String)> {
     };
     let field = row.get(4..68)?;
     let (name, padding) = field.split_at(field.iter().position(|byte| *byte == 0)?);
-    let is_name =
-        !name.is_empty() && !name.iter().any(u8::is_ascii_control) && padding.iter().all(|byte| *byte == 0);
+    let is_name = !name.is_empty() && padding.iter().all(|byte| *byte == 0);
     // The transient table of a rewrite takes over the file of the real one.
     let is_real = oid >= FIRST_USER_FILE
         && (file >= FIRST_USER_FILE || row.last() == Some(&b'p'))
@@ -400,25 +352,32 @@ mod tests {
                 min_rows: 2,
                 ..Filter::default()
             },
+            15,
         );
-        let delete =
-            |file| format!("DELETE off 1 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/{file} blk 0");
-        let end = |word, rest| format!("{word} 2026-03-01 10:41:00.000001 UTC{rest}");
+        let delete = |xid, file| (xid, Event::Delete((5, file)));
+        let end = |xid, is_commit, subtransactions: &[u32], removed: &[u32]| {
+            let end = TransactionEnd {
+                is_commit,
+                at_us: 1,
+                xid,
+                subtransactions: subtransactions.to_vec(),
+                removed: removed.iter().map(|file| (5, *file)).collect(),
+            };
+            (xid, Event::TransactionEnd(end))
+        };
         let records = [
-            ("Heap", 7, delete(16_400)),
-            ("Heap", 8, delete(16_400)),
-            ("Transaction", 7, end("COMMIT", "; subxacts: 8")),
-            ("Heap", 9, delete(PG_CLASS)),
-            ("Transaction", 9, end("ABORT", "; rels: base/5/16400")),
-            ("Heap", 10, delete(PG_CLASS)),
-            ("Transaction", 10, end("COMMIT", "; rels: base/5/16401")),
-            ("Heap", 11, delete(PG_CLASS)),
-            ("Transaction", 11, end("COMMIT", "; rels: base/5/16500")),
+            delete(7, 16_400),
+            delete(8, 16_400),
+            end(7, true, &[8], &[]),
+            delete(9, PG_CLASS),
+            end(9, false, &[], &[16_400]),
+            delete(10, PG_CLASS),
+            end(10, true, &[], &[16_401]),
+            delete(11, PG_CLASS),
+            end(11, true, &[], &[16_500]),
         ];
-        for (at, (manager, xid, text)) in records.into_iter().enumerate() {
-            search.feed(&format!(
-                "rmgr: {manager} len (rec/tot): 54/ 54, tx: {xid}, lsn: 0/0{at}, prev 0/00, desc: {text}"
-            ));
+        for (at, (xid, event)) in (0..).zip(records) {
+            search.apply(xid, Lsn(at), event);
         }
         let found: Vec<_> = search
             .findings

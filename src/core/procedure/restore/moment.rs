@@ -1,8 +1,8 @@
 //! Finds a time or a restore point in the WAL, and the timeline that was in production at a time. It uses only the contents of the
 //! archive: a copy of a repository does not keep the times of its files.
 
-use super::find::{record, time};
 use crate::cluster::{Failure, Lsn, RecoveryTarget, Timeline, permanent};
+use std::ops::ControlFlow;
 
 /// The commit or abort of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,14 +13,6 @@ pub struct End {
     pub at: Lsn,
     /// Its time, microseconds since 1970.
     pub us: i64,
-}
-
-/// The position and the time of a line of pg_waldump that ends a transaction.
-pub fn transaction_end(line: &str) -> Option<(Lsn, i64)> {
-    let (manager, _, at, description) = record(line)?;
-    let is_end =
-        manager == "Transaction" && (description.starts_with("COMMIT") || description.starts_with("ABORT"));
-    Some((at, time(description).filter(|_| is_end)?))
 }
 
 /// Finds the position just after the last transaction that ended up to a time.
@@ -47,18 +39,20 @@ impl TimeSearch {
         }
     }
 
-    /// Processes the next line of pg_waldump.
-    pub fn feed(&mut self, line: &str) {
-        if self.next.is_some() {
-            return;
-        }
+    /// Processes the next record: its position, and its time if it ends a transaction. Breaks when the search is complete.
+    pub fn feed(&mut self, at: Lsn, ended_us: Option<i64>) -> ControlFlow<()> {
         if self.last.is_some() && self.position.is_none() {
-            self.position = record(line).map(|(.., at, _)| at);
+            self.position = Some(at);
         }
-        match transaction_end(line) {
-            Some((at, us)) if us <= self.until_us => (self.last, self.position) = (Some((at, us)), None),
-            next => self.next = next,
+        match ended_us {
+            Some(us) if us <= self.until_us => (self.last, self.position) = (Some((at, us)), None),
+            Some(us) => {
+                self.next = Some((at, us));
+                return ControlFlow::Break(());
+            }
+            None => {}
         }
+        ControlFlow::Continue(())
     }
 }
 

@@ -249,10 +249,9 @@ pub(in crate::node) async fn stop(
     if archives {
         require_archived(ops, Duration::ZERO).await?;
     }
-    let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
-    if let Some(commit) = late.first() {
+    if let Some((xid, at)) = ops.postgres.wal().first_commit_after(end).await? {
         return Err(transient!(
-            "cutover failed: a transaction committed after the final synchronization ({commit}); no \
+            "cutover failed: a transaction committed after the final synchronization (ID {xid}, at {at}); no \
              data was lost. Hint: repeat the command"
         ));
     }
