@@ -37,6 +37,30 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         .sql("CREATE ROLE tenant LOGIN CREATEDB CREATEROLE PASSWORD 'tenant'")
         .await;
 
+    // Each later database makes the daemons check this one again.
+    let trap =
+        "CREATE FUNCTION public.current_database() RETURNS name LANGUAGE sql AS 'SELECT (1 / 0)::text::name'";
+    let mut settings = vec![
+        "search_path = public, pg_catalog",
+        "statement_timeout = 1",
+        "role = tenant",
+        "work_mem = 64",
+        "debug_print_plan = on",
+    ];
+    for (since, setting) in [(14, "idle_session_timeout = 1"), (17, "transaction_timeout = 1")] {
+        if plain::major() >= since {
+            settings.push(setting);
+        }
+    }
+    cluster.sql("CREATE DATABASE hostile OWNER tenant").await;
+    let owner = tenant(node, "hostile", &[trap]).await;
+    for setting in settings {
+        owner
+            .batch_execute(&format!("ALTER DATABASE hostile SET {setting}"))
+            .await
+            .unwrap();
+    }
+
     tenant(node, "postgres", &["CREATE DATABASE locked"]).await;
     let holder = tenant(
         node,
@@ -61,31 +85,9 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         r#"BEGIN; LOCK "bäume"; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'später'"#,
     ];
     tenant(node, "latin1", &in_latin1).await;
-    let trap =
-        "CREATE FUNCTION public.current_database() RETURNS name LANGUAGE sql AS 'SELECT (1 / 0)::text::name'";
-    let mut settings = vec![
-        "search_path = public, pg_catalog",
-        "statement_timeout = 1",
-        "role = tenant",
-        "work_mem = 64",
-        "debug_print_plan = on",
-    ];
-    for (since, setting) in [(14, "idle_session_timeout = 1"), (17, "transaction_timeout = 1")] {
-        if plain::major() >= since {
-            settings.push(setting);
-        }
-    }
-    cluster.sql("CREATE DATABASE hostile OWNER tenant").await;
-    let owner = tenant(node, "hostile", &[trap]).await;
-    for setting in settings {
-        owner
-            .batch_execute(&format!("ALTER DATABASE hostile SET {setting}"))
-            .await
-            .unwrap();
-    }
 
     // On a standby, only the daemon connects to them.
-    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname = 'hostile') FROM pg_stat_database WHERE datid >= 16384";
+    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname LIKE 'host=%') FROM pg_stat_database WHERE datid >= 16384";
     let is_visited = async || cluster.nodes[standby].postgres.sql(visited).await.as_deref() == Ok("t");
     cluster
         .until("every database is checked", RETURN_S, is_visited)

@@ -10,8 +10,7 @@ async fn no_setting_hinders_the_daemon_or_records_its_statements() {
     let mut options = Options::synchronous("quorum");
     options.sections = "proxy: {listen: '{ip}'}\n".to_owned();
     options.parameters = vec![
-        "shared_preload_libraries: 'pg_stat_statements,auto_explain'",
-        "pg_stat_statements.track: all",
+        "shared_preload_libraries: auto_explain",
         "auto_explain.log_min_duration: 0",
         "log_statement: all",
         "log_duration: 'on'",
@@ -31,14 +30,6 @@ async fn no_setting_hinders_the_daemon_or_records_its_statements() {
     let mut cluster = TestCluster::start(3, options).await;
     let primary = cluster.await_converged(RETURN_S).await;
     await_measured(&cluster, primary).await;
-
-    let sql = "SET temp_file_limit = -1; CREATE EXTENSION pg_stat_statements; \
-        SELECT string_agg(query, '; ') FROM (SELECT query FROM pg_stat_statements UNION ALL SELECT query FROM pg_stat_activity) q";
-    let recorded = cluster.sql(sql).await;
-    assert!(recorded.contains("CREATE EXTENSION"), "{recorded}");
-    for secret in [PASSWORD, "SCRAM-SHA-256$"] {
-        assert!(!recorded.contains(secret), "{recorded}");
-    }
 
     let through_proxy: tokio_postgres::Config = format!(
         "host={} port=5000 user=postgres password={PASSWORD}",
@@ -95,4 +86,21 @@ async fn members_are_recognized_in_a_turkish_locale_over_tcp() {
     cluster.nodes[primary].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     cluster.sql("CREATE TABLE written ()").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_statistics_show_no_password() {
+    let mut options = Options::long_lease();
+    options.parameters = vec![
+        "shared_preload_libraries: pg_stat_statements",
+        "pg_stat_statements.track: all",
+    ];
+    let cluster = TestCluster::start(1, options).await;
+    let sql = "CREATE EXTENSION pg_stat_statements; \
+        SELECT string_agg(query, '; ') FROM (SELECT query FROM pg_stat_statements UNION ALL SELECT query FROM pg_stat_activity) q";
+    let recorded = cluster.sql(sql).await;
+    assert!(recorded.contains("CREATE EXTENSION"), "{recorded}");
+    for secret in [PASSWORD, "SCRAM-SHA-256$"] {
+        assert!(!recorded.contains(secret), "{recorded}");
+    }
 }

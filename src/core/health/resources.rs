@@ -247,9 +247,14 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
             Condition::new(Code::ConfigurationMismatch, text)
         }));
     }
-    if server(report)
-        .zip(server(leader))
-        .is_some_and(|(own, other)| own.hba_digest != other.hba_digest)
+    let digest = |report| {
+        server(report)
+            .map(|it| &it.hba_digest)
+            .filter(|digest| !digest.is_empty())
+    };
+    if digest(report)
+        .zip(digest(leader))
+        .is_some_and(|(own, other)| own != other)
     {
         let text = format!(
             "its pg_hba.conf has other rules for clients than that of {name}, so a failover changes who \

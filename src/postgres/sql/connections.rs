@@ -31,8 +31,6 @@ pub(crate) type Parameters<'a> = [&'a (dyn ToSql + Sync)];
 pub struct Connections {
     /// The data directory of the server, which identifies it.
     pub(super) data_dir: PathBuf,
-    /// The usual database.
-    pub(crate) database: String,
     /// The routes to the server, the preferred one first.
     pub(super) routes: RwLock<Vec<Route>>,
     pub(super) spares: Mutex<SpareConnections>,
@@ -48,7 +46,6 @@ impl Connections {
     pub(crate) fn new(postgres: &Postgres) -> Self {
         Self {
             data_dir: postgres.data_dir().to_owned(),
-            database: postgres.setup().database.clone(),
             routes: RwLock::new(routes(postgres.setup(), postgres.owner())),
             spares: Mutex::default(),
             idle: Mutex::default(),
@@ -61,6 +58,15 @@ impl Connections {
     pub fn renew(&self, postgres: &Postgres) {
         *self.routes.write().unwrap_or_else(PoisonError::into_inner) =
             routes(postgres.setup(), postgres.owner());
+    }
+
+    /// The name of the usual database.
+    pub(crate) fn database(&self) -> String {
+        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner);
+        routes
+            .first()
+            .map(|route| route.database.clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn ahead(&self) -> MutexGuard<'_, Option<(String, Arc<Connection>)>> {
@@ -186,7 +192,7 @@ impl Connections {
 
     /// Connects to the usual database over this route.
     pub(super) async fn connect_over(&self, route: &Route) -> Result<Connection, ConnectError> {
-        Box::pin(route.connect(&self.data_dir, self.database.as_bytes(), Encoding::Bytes)).await
+        Box::pin(route.connect(&self.data_dir, route.database.as_bytes(), Encoding::Bytes)).await
     }
 
     /// Opens a new connection over the first route that works: pg_hba.conf may reject one route and accept the next, and the

@@ -30,6 +30,8 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 #[derive(Clone)]
 pub(super) struct Route {
     login: Login,
+    /// The usual database.
+    pub(super) database: String,
     /// An address, or the directory of the Unix socket.
     host: String,
     port: u16,
@@ -255,6 +257,7 @@ async fn connect_as(path: &Path, owner: Option<u32>) -> io::Result<UnixStream> {
 pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
     let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, ConnectError>>| Route {
         login: setup.superuser.clone(),
+        database: setup.database.clone(),
         host: host.to_owned(),
         port: setup.port,
         owner: None,

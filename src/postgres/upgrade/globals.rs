@@ -229,7 +229,7 @@ impl Contents {
         }
         let work = async {
             let connections = &self.session.connections;
-            let live = connections.connect_to(&connections.database).await?;
+            let live = connections.connect_to(&connections.database()).await?;
             live.run_secret("apply the role changes", &steps.join("; ")).await
         };
         with_timeout("copying roles to the other version", SHORT, work).await?;

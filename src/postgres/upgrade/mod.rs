@@ -199,7 +199,7 @@ impl Contents {
 
     /// Runs statements in the usual database that return names of roles, which are taken to be in its encoding.
     async fn shared_rows(&self, what: &'static str, sql: &str) -> Result<Vec<Vec<String>>, PostgresError> {
-        let usual = &self.session.connections.database;
+        let usual = &self.session.connections.database();
         self.session.run_sql(Some(usual), what, sql, SHORT).await
     }
 
