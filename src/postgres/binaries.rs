@@ -31,19 +31,6 @@ pub struct Version {
 }
 
 impl Version {
-    /// The `options` of a connection that disable the timeouts which this version has.
-    pub(super) fn without_timeouts(&self) -> String {
-        let timeouts = [
-            (0, "statement"),
-            (0, "lock"),
-            (0, "idle_in_transaction_session"),
-            (14, "idle_session"),
-            (17, "transaction"),
-        ];
-        let known = timeouts.iter().filter(|(since, _)| self.major >= *since);
-        known.map(|(_, name)| format!(" -c {name}_timeout=0")).collect()
-    }
-
     /// Whether Matriarch has been tested with this major version.
     pub fn is_tested(&self) -> bool {
         self.major <= NEWEST_TESTED

@@ -192,7 +192,7 @@ impl Rewind<'_> {
             .arg("--progress")
             .env(
                 "PGOPTIONS",
-                Rights::Ordinary.options(None) + &self.postgres.version().without_timeouts(),
+                Rights::Ordinary.options(Some(self.postgres.version().major)),
             );
         let setup = self.postgres.setup();
         let program = setup
