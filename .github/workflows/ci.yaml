@@ -35,7 +35,7 @@ jobs:
       matrix:
         target:
           - chaos MINUTES=20
-          - test-compat FROM=ed23d8e4 # version 0.9.0
+          - test-compat FROM=8792efeb # version 0.10.0
           - test-long
           - test-versions VERSIONS="13 14"
           - test-versions VERSIONS="15 16"

@@ -1,9 +1,11 @@
 //! Updates and downgrades of Matriarch itself, as docs/how-to/restart-and-update.md describes them, under load.
 
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Node, Options, PinnedWriter, TestCluster, Writer, oracle, processes, writer};
+use matriarch_core::cluster::LEVEL;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +13,8 @@ use std::path::{Path, PathBuf};
 const KEPT_ENTRIES: usize = 1_400;
 /// More than any build applies between two snapshots.
 const MOST_ENTRIES: usize = 12_000;
+/// The directories of the two backup repositories.
+const REPOSITORIES: [&str; 2] = ["repository", "off-site"];
 
 /// Three nodes with proxies, each with its own copy of the binary.
 async fn cluster_of(binary: &Path, has_backups: bool) -> TestCluster {
@@ -21,7 +25,13 @@ async fn cluster_of(binary: &Path, has_backups: bool) -> TestCluster {
     };
     let mut cluster = TestCluster::new(3, options);
     if has_backups {
-        cluster.use_repository(None);
+        let [first, second] = REPOSITORIES.map(|name| cluster.dir().join(name));
+        std::fs::create_dir(&second).unwrap();
+        chown_to_postgres(&second);
+        let (first, second) = (first.display(), second.display());
+        cluster.use_repository(Some(&format!(
+            "  repository: {first}\n  options: {{repo2-path: {second}}}\n"
+        )));
     }
     for node in &mut cluster.nodes {
         node.install(binary);
@@ -134,6 +144,24 @@ async fn return_by_snapshot(cluster: &mut TestCluster, node: usize) {
     assert_ne!(snapshots(cluster, node), own);
 }
 
+/// Takes and expires backups through a node. A release that ignored a field of these requests would use the first repository, or take a
+/// backup instead of expiring.
+async fn use_second_repository(cluster: &TestCluster, node: usize) {
+    let backups = || {
+        REPOSITORIES.map(|name| {
+            let entries = std::fs::read_dir(cluster.dir().join(name).join("backup/main")).unwrap();
+            let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+            names.filter(|name| name.ends_with(['F', 'I'])).count()
+        })
+    };
+    for (line, added) in [("backup now --repo 2", 1), ("backup expire --repo 2", 0)] {
+        cluster.await_first_backup().await;
+        let [first, second] = backups();
+        cluster.nodes[node].command(line).await;
+        assert_eq!(backups(), [first, second + added], "{line}");
+    }
+}
+
 /// Replaces the binary node by node. While the versions are mixed, each fails over to the other and sends it a snapshot.
 async fn roll(cluster: &mut TestCluster, binary: &Path, clients: &Clients) {
     eprintln!("node1: the daemon is replaced, and keeps the previous guard and proxy");
@@ -155,8 +183,9 @@ async fn roll(cluster: &mut TestCluster, binary: &Path, clients: &Clients) {
     fail_over_from(cluster, 2, clients).await;
     return_by_snapshot(cluster, 2).await;
     cluster.await_converged(RETURN_S).await;
-    let (code, text) = command(&cluster.nodes[0], "backup now").await;
-    assert_eq!(code, 0, "{text}");
+    for node in [0, 2] {
+        use_second_repository(cluster, node).await;
+    }
     cluster.nodes[2].install(binary);
     restart_rolling(cluster, 2, clients).await;
 }
@@ -239,13 +268,13 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     // As if the running daemon were of a later release.
     let raft = cluster.nodes[standby].dir.join("raft");
     let running = outdated(&cluster.nodes[standby]);
-    let set_format = |format: u32| {
+    let set_format = |format: u16| {
         let mut ledger: serde_json::Value =
             serde_json::from_slice(&std::fs::read(raft.join("node.json")).unwrap()).unwrap();
         ledger["version"] = format.into();
         std::fs::write(raft.join("node.json"), ledger.to_string()).unwrap();
     };
-    set_format(2);
+    set_format(LEVEL + 1);
     let name = &cluster.nodes[standby].name;
     let (code, text) = command(&cluster.nodes[standby], "restart --rolling --force").await;
     assert!(
@@ -256,7 +285,7 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
         (outdated(&cluster.nodes[standby]), 3),
         (running.clone(), running.len())
     );
-    set_format(1);
+    set_format(LEVEL);
     let is_proxy = |process: &processes::Process| process.args.get(1).is_some_and(|arg| arg == "proxy");
     let proxy = processes::of(&cluster.nodes[standby].dir)
         .into_iter()
@@ -266,7 +295,7 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
 
     cluster.await_converged(RETURN_S).await;
     cluster.nodes[standby].kill_all();
-    set_format(2);
+    set_format(LEVEL + 1);
     let before = files(&cluster.nodes[standby].dir);
     let file = cluster.nodes[standby].file();
     let (code, text) = matriarch(&["run", file.to_str().unwrap()]).await;
