@@ -111,6 +111,22 @@ fn an_unknown_field_is_ignored_and_an_unknown_variant_is_refused() {
 }
 
 #[test]
+fn a_report_without_self_tests_passes_none() {
+    let (_, mut message) = recorded()
+        .find(|(_, value)| value.get("Report").is_some())
+        .unwrap();
+    let passes = |message: &Value| {
+        let report: crate::cluster::Report = serde_json::from_value(message["Report"].clone()).unwrap();
+        report.passes(crate::cluster::Test::RaftDisk)
+    };
+    assert!(!passes(&message));
+    for (tests, expected) in [(Value::Null, false), (json!({}), true)] {
+        message["Report"]["self_tests"] = tests;
+        assert_eq!(passes(&message), expected);
+    }
+}
+
+#[test]
 fn every_damaged_bit_is_noticed() {
     let sealed = seal(Kind::State, &State::default());
     for at in 0..sealed.len() * 8 {

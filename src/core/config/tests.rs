@@ -45,6 +45,22 @@ fn compare(file: &Path, found: &str) {
 }
 
 #[test]
+fn a_witness_with_a_proxy_section_starts_without_a_proxy() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("node.yml");
+    let witness = std::fs::read_to_string(testdata().join("good/witness.yml")).unwrap();
+    std::fs::write(&file, witness + "proxy: {pool_mode: transaction}\n").unwrap();
+    let loaded = load(&file, &home()).unwrap();
+    assert_eq!(loaded.config.proxy, None);
+    assert!(
+        loaded
+            .warnings
+            .iter()
+            .any(|warning| warning.to_string().contains("runs no proxy"))
+    );
+}
+
+#[test]
 fn typical_node_files_are_loaded_as_recorded() {
     let mut files: Vec<PathBuf> = testdata()
         .join("good")
