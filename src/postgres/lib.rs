@@ -61,7 +61,7 @@ mod sys;
 mod upgrade;
 mod wal;
 
-pub use backup::{BackupCopy, Repository, Stanza, has_pgbackrest};
+pub use backup::{BackupCopy, BadAnnotation, Repository, Stanza, has_pgbackrest};
 pub use binaries::Installed;
 pub use binaries::{PROGRAMS, Version};
 pub use conf::hba::{ClientRules, HbaChange, MEMBERS, expand_members};

@@ -30,6 +30,8 @@ pub(super) struct Survey {
     /// The missing segments of the last reading, after and before the newest backup. WAL is archived out of order after a failover, and
     /// can expire during a reading, so a gap counts when it is seen twice.
     gaps: [Option<String>; 2],
+    /// Those of the last reading, which have been logged.
+    bad_annotations: Vec<matriarch_postgres::BadAnnotation>,
     attempts: Attempts,
     /// How long the request that is due had to wait at the last reading, ms.
     wait_ms: u64,
@@ -173,13 +175,18 @@ impl Survey {
         self.is_pending = gaps[0].is_some() || (gaps[1].is_some() && gaps != before);
         let [gap, earlier_gap] = gaps.map(|gap| Some(gap).filter(|gap| before.contains(gap)).flatten());
         if input.report.serves {
+            let before = std::mem::replace(&mut self.bad_annotations, stanza.bad_annotations());
+            for why in self.bad_annotations.iter().filter(|why| !before.contains(why)) {
+                tracing::warn!("{why}");
+            }
             let newest = catalog
                 .backups
                 .last()
                 .filter(|backup| backup.tablespaces.is_some());
             let current = newest.map(|backup| (input.state.config.clone(), backup.label.clone()));
             let parameters = parameters(input).await?;
-            let is_saved = current == stanza.configuration && stanza.parameters.as_ref() == Some(&parameters);
+            let is_saved = stanza.saved.configuration.as_ref() == Ok(&current)
+                && stanza.saved.parameters == Ok(Some(parameters.clone()));
             if let Some((text, label)) = current.as_ref().filter(|_| !is_saved)
                 && let Err(why) = repository.save_configuration(label, text, &parameters).await
             {

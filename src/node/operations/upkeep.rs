@@ -72,14 +72,14 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
         )
         .await;
         let (stanza, ..) = read.map_err(|why| transient!("bootstrap.from_backup: {why}"))?;
-        if stanza.configuration.is_none() {
+        let unreadable = |why| transient!("bootstrap.from_backup: {why}");
+        let configuration = stanza.saved.configuration.map_err(unreadable)?;
+        let parameters = stanza.saved.parameters.map_err(unreadable)?;
+        if configuration.is_none() {
             tracing::warn!("the backup repository has no dynamic configuration; using bootstrap.dcs");
         }
-        let config = stanza
-            .configuration
-            .as_ref()
-            .map_or(&bootstrap.dcs, |(text, _)| text);
-        initial = stanza.parameters.unwrap_or_default().isolate(config);
+        let config = configuration.as_ref().map_or(&bootstrap.dcs, |(text, _)| text);
+        initial = parameters.unwrap_or_default().isolate(config);
     }
     Ok(OperationResult::Inspected(found, initial))
 }

@@ -244,11 +244,9 @@ impl Repository {
 
     /// What the cluster has recovered, if it was created from a backup.
     pub async fn origin(&self) -> Result<Option<Recovered>, PostgresError> {
-        let text = self
-            .postgres
-            .blocking(|postgres| files::read(&postgres.data_dir().join(ORIGIN)))
-            .await?;
-        Ok(text.and_then(|text| serde_json::from_str(&text).ok()))
+        let hint = "remove the file; it only describes how the cluster was created";
+        let read = |postgres: &Postgres| super::read_record(&postgres.data_dir().join(ORIGIN), hint);
+        self.postgres.blocking(read).await
     }
 
     /// Restores the backup from which a new cluster is recovered to this target. The former primary's parameters that suit any machine are
@@ -266,7 +264,8 @@ impl Repository {
                 backup.label
             );
         }
-        let (mut portable, mut missing) = stanza.parameters.clone().unwrap_or_default().split();
+        let parameters = stanza.saved.parameters.clone().map_err(Failure::permanent)?;
+        let (mut portable, mut missing) = parameters.clone().unwrap_or_default().split();
         let setup = self.postgres.setup();
         if setup.config_dir != setup.data_dir || setup.custom_conf.is_some() {
             missing.extend(std::mem::take(&mut portable).into_keys());
@@ -316,7 +315,7 @@ impl Repository {
                 last_commit: None,
                 timeline: catalog.timeline,
                 position: Lsn(0),
-                missing: stanza.parameters.is_some().then_some(missing),
+                missing: parameters.is_some().then_some(missing),
             },
             reserved: Timeline(
                 highest

@@ -1,12 +1,12 @@
 //! Runs pgBackRest on the repository. The daemon never opens a file there itself, so storage that hangs blocks only a child process.
 
+use super::annotations::{self, BadAnnotation, SavedSettings};
 use crate::datadir::external_dirs::ExternalDir;
 use crate::run::{Binaries, Program};
 use crate::sql::session::{is_wraparound_stop, parse_lsn, refused};
 use crate::wal::archiver::HOLD;
 use crate::wal::timelines::{history_line, history_path};
 use crate::{Postgres, PostgresError, Session, Tablespace, files};
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use matriarch_base::sql::Rights;
 use matriarch_core::backoff::Backoff;
 use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, Repo, Timeline, WalFile, permanent, transient};
@@ -33,12 +33,6 @@ const MINIMUM_VERSIONS: [(u32, [u32; 3]); 5] = [
     (16, [2, 46, 0]),
     (0, [2, 41, 0]),
 ];
-/// Marks the backups that Matriarch has taken. Its value lists the tablespaces.
-const ANNOTATION: &str = "matriarch";
-/// The annotation with the dynamic configuration, in base64.
-const CONFIGURATION: &str = "matriarch-configuration";
-/// The annotation with the [`FormerParameters`], as JSON in base64.
-const PARAMETERS: &str = "matriarch-parameters";
 /// Held by the commands that take pgBackRest's backup lock, which fail instead of waiting for it.
 static WRITING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
@@ -67,12 +61,28 @@ pub struct Stanza {
     pub(super) archive: String,
     /// The size of its WAL segments, as far as the names in its backups show, bytes.
     segment: u64,
-    /// The dynamic configuration that was saved last, and the label of the backup that holds it.
-    pub configuration: Option<(String, String)>,
-    /// The parameters that were saved with it.
-    pub parameters: Option<FormerParameters>,
+    /// The settings that were saved with its backups.
+    pub saved: SavedSettings,
+    /// The unreadable lists of tablespaces. Such a backup counts as having none, so that a cluster with some takes another.
+    bad_marks: Vec<BadAnnotation>,
     /// All backups, oldest first, each with whether it is of that database cluster.
     pub backups: Vec<(BackupInfo, bool)>,
+}
+
+impl Stanza {
+    /// The annotations that are needed and cannot be parsed.
+    pub fn bad_annotations(&self) -> Vec<BadAnnotation> {
+        let saved = [
+            self.saved.configuration.as_ref().err(),
+            self.saved.parameters.as_ref().err(),
+        ];
+        saved
+            .into_iter()
+            .flatten()
+            .chain(&self.bad_marks)
+            .cloned()
+            .collect()
+    }
 }
 
 impl Repository {
@@ -548,7 +558,6 @@ impl Repository {
                     .await?;
             }
         }
-        let oids: String = tablespaces.iter().map(|oid| format!(",{oid}")).collect();
         let kind = if is_full || catalog.backups.last().is_none_or(|last| last.is_damaged) {
             "--type=full"
         } else {
@@ -559,7 +568,7 @@ impl Repository {
             .await?
             // The label is the local time, and must sort after the labels that other nodes have written.
             .env("TZ", "UTC")
-            .args([kind, &format!("--annotation={ANNOTATION}=tablespaces{oids}")]);
+            .args([kind, &annotations::mark(tablespaces)]);
         self.while_supplied(self.run(program, |_| ())).await?;
         let newest = self.stanza().await?.and_then(|mut stanza| stanza.backups.pop());
         let new = newest.filter(|(backup, is_own)| *is_own && !catalog.backups.contains(backup));
@@ -707,12 +716,9 @@ impl Repository {
         parameters: &FormerParameters,
     ) -> Result<(), Failure> {
         let _writing = WRITING.try_lock().map_err(Failure::transient)?;
-        let parameters = serde_json::to_string(parameters).map_err(Failure::permanent)?;
-        let both = [(CONFIGURATION, text), (PARAMETERS, &parameters)];
-        let both = both.map(|(name, text)| format!("{name}={}", BASE64_URL_SAFE_NO_PAD.encode(text)));
+        let both = annotations::settings(text, parameters).map_err(Failure::permanent)?;
         let program = self.command("annotate", SHORT).arg(format!("--set={label}"));
-        self.run(program.env("PGBACKREST_ANNOTATION", both.join(":")), |_| ())
-            .await
+        self.run(program.env("PGBACKREST_ANNOTATION", both), |_| ()).await
     }
 
     /// The available and the total bytes of its file system; `None` for other storage. Without free inodes, nothing is available.
@@ -930,18 +936,12 @@ fn parse_stanza(info: &Value, damaged: &BTreeSet<String>, target: Option<&Recove
                 .is_none_or(|at| is_in(backup, at))
         })
     };
-    let saved = |backup: &Value, name: &str| {
-        let text = backup.get("annotation")?.get(name)?.as_str()?;
-        String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
-    };
     Some(Stanza {
         segment: [24].into_iter().chain(20..=30).map(|bits| 1 << bits).find(fits)?,
-        configuration: own()
-            .rev()
-            .find_map(|backup| Some((saved(backup, CONFIGURATION)?, text(backup, "/label").to_owned()))),
-        parameters: own()
-            .rev()
-            .find_map(|backup| serde_json::from_str(&saved(backup, PARAMETERS)?).ok()),
+        saved: SavedSettings::of(&Vec::from_iter(own())),
+        bad_marks: own()
+            .filter_map(|backup| annotations::tablespaces(backup)?.err())
+            .collect(),
         system_id: number(current, "/system-id")?,
         is_superseded: current != newest,
         archive: format!("{}-{id}", text(current, "/version")),
@@ -959,9 +959,6 @@ fn parse_backup(backup: &Value, damaged: &BTreeSet<String>) -> Option<BackupInfo
         .and(text(backup, "/archive/start").get(..8))
         .and_then(|hex| u32::from_str_radix(hex, 16).ok());
     let (start, stop) = wal.unwrap_or_default();
-    let annotation = backup
-        .get("annotation")
-        .and_then(|all| all.get(ANNOTATION)?.as_str());
     Some(BackupInfo {
         label: backup.get("label")?.as_str()?.to_owned(),
         kind: text(backup, "/type").to_owned(),
@@ -974,6 +971,10 @@ fn parse_backup(backup: &Value, damaged: &BTreeSet<String>) -> Option<BackupInfo
         is_damaged: damaged.contains(text(backup, "/label")),
         lacks_wal: false,
         has_errors: backup.get("error") == Some(&Value::Bool(true)),
-        tablespaces: annotation.map(|oids| oids.split(',').filter_map(|oid| oid.parse().ok()).collect()),
+        tablespaces: annotations::tablespaces(backup).map(Result::unwrap_or_default),
     })
 }
+
+#[cfg(test)]
+#[path = "releases_test.rs"]
+mod releases_test;
