@@ -44,10 +44,13 @@ pub fn shortened(mut text: String, limit: usize) -> String {
     text
 }
 
-/// Quotes one argument of a suggested shell command.
+/// Quotes one argument of a suggested shell command. The result has no special character, so displaying it does not change it.
 pub fn shell_word(word: impl ToString) -> String {
     let word = word.to_string();
-    // A zero byte, which cannot be quoted, cannot be in an argument either.
+    if word.contains(is_special) {
+        return format!("$'{}'", word.as_bytes().escape_ascii());
+    }
+    // Only a zero byte cannot be quoted.
     shlex::try_quote(&word).map(Cow::into_owned).unwrap_or_default()
 }
 

@@ -119,7 +119,7 @@ fn write(output: &Path, text: &str, reader: &Reader) -> Result<String, CliError>
         Ok(given)
     };
     let given = written().map_err(|error| refuse(output, error))?;
-    let file = output.display();
+    let file = matriarch_core::text::shell_word(output.display());
     let user = reader.name();
     Ok(if !given {
         format!("as root, chown {user} {file}; then, as {user}, matriarch check {file}")

@@ -229,4 +229,23 @@ mod tests {
         assert_eq!(percent("100%"), Some(100));
         assert_eq!(percent("a value of 900%"), None);
     }
+
+    #[test]
+    fn a_shell_gets_the_exact_word_of_a_displayed_hint() {
+        use matriarch_core::text::{one_line, shell_word};
+        for word in [
+            "db-1",
+            "",
+            "a b;$(echo c)`echo d`*",
+            "it's \"x\" \\n",
+            "a'\n\x1b\u{202e}\\ü!",
+        ] {
+            let hint = one_line(&format!("printf %s {}", shell_word(word)));
+            let output = std::process::Command::new("bash")
+                .args(["-c", &hint])
+                .output()
+                .unwrap();
+            assert_eq!(String::from_utf8(output.stdout).unwrap(), word, "{hint}");
+        }
+    }
 }

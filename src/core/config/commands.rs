@@ -6,7 +6,8 @@
 use super::model::Config;
 use super::redaction;
 use crate::cluster::{Endpoint, PermanentSlot, Settings, Shared};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 /// The allowed keys of `postgresql:`, besides the parameters in `dynamic_parameters.txt`.
 const POSTGRESQL_KEYS: [&str; 7] = [
@@ -22,23 +23,25 @@ const POSTGRESQL_KEYS: [&str; 7] = [
 const STANDBY_CLUSTER_KEYS: [&str; 3] = ["host", "port", "primary_slot_name"];
 
 pub(super) fn is_allowed_parameter(name: &str) -> bool {
-    is_listed(include_str!("dynamic_parameters.txt"), name)
+    static ALLOWED: LazyLock<ParameterList> =
+        LazyLock::new(|| ParameterList::new(include_str!("dynamic_parameters.txt")));
+    ALLOWED.contains(name)
 }
 
-/// Whether a file of parameter names lists this one.
-pub(super) fn is_listed(list: &str, name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    let mut allowed = list
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .flat_map(str::split_whitespace);
-    let is_word = |rest: &str| {
-        rest.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-    };
-    allowed.any(|allowed| {
-        name == allowed || allowed.ends_with('.') && name.strip_prefix(allowed).is_some_and(is_word)
-    })
+/// The names in a file of parameters. One that ends with a dot stands for all parameters of that extension.
+pub(super) struct ParameterList(BTreeSet<&'static str>);
+
+impl ParameterList {
+    pub(super) fn new(file: &'static str) -> Self {
+        let lines = file.lines().filter(|line| !line.starts_with('#'));
+        Self(lines.flat_map(str::split_whitespace).collect())
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        let name = name.to_ascii_lowercase();
+        let extension = name.trim_end_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+        self.0.contains(name.as_str()) || self.0.contains(extension)
+    }
 }
 
 /// An output plugin is a library that the server loads, so it must be one of those installed with PostgreSQL.

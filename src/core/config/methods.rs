@@ -32,14 +32,12 @@ pub(crate) fn is_method(root: &Node, path: &str, name: &str, node: &Node) -> boo
         let value = root.at(&format!("{path}.{key}"));
         value.is_some_and(|value| value.words().any(|one| one == name))
     };
-    let listed = match path {
-        "bootstrap" => named("method"),
-        "postgresql" | "bootstrap.dcs.postgresql" => {
-            named("create_replica_methods") || named("create_replica_method")
-        }
+    let keys: &[&str] = match path {
+        "bootstrap" => &["method"],
+        "postgresql" | "bootstrap.dcs.postgresql" => &["create_replica_methods", "create_replica_method"],
         _ => return false,
     };
-    matches!(node.value, Value::Map(_)) && (listed || node.get(COMMAND).is_some())
+    matches!(node.value, Value::Map(_)) && (node.get(COMMAND).is_some() || keys.iter().any(|key| named(key)))
 }
 
 /// Reads the replica methods of the section at `path`.

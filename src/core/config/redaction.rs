@@ -1,12 +1,13 @@
 //! Masks every value that is not known to be free of secrets, and keeps the stored value when a masked one is sent back.
 
-use super::commands::{is_allowed_parameter, is_listed};
+use super::commands::{ParameterList, is_allowed_parameter};
 use super::keys::{self, Kind};
 use super::problem::Invalid;
 use super::value::Node;
 use super::{ignored_slots, permanent_slots};
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 /// The replacement for a value that may hold a secret.
 pub const STARS: &str = "********";
@@ -31,7 +32,9 @@ pub fn shown_parameter<'a>(name: &str, value: &'a str) -> &'a str {
 }
 
 fn is_public_parameter(name: &str) -> bool {
-    is_allowed_parameter(name) || is_listed(include_str!("public_parameters.txt"), name)
+    static PUBLIC: LazyLock<ParameterList> =
+        LazyLock::new(|| ParameterList::new(include_str!("public_parameters.txt")));
+    is_allowed_parameter(name) || PUBLIC.contains(name)
 }
 
 /// The part of a `pg_hba.conf` rule that can hold a secret: from its first option value or comment on.

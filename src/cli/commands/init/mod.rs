@@ -21,6 +21,7 @@ use ipnet::IpNet;
 use matriarch_core::cluster::{Failure, RecoveryTarget};
 use matriarch_core::cluster::{Settings, name_conflict};
 use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
+use matriarch_core::text::shell_word;
 use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -125,7 +126,7 @@ impl Member {
         let target = address_prefix(&self.host);
         let files: Vec<String> = files
             .iter()
-            .map(|file| place.join(file).display().to_string())
+            .map(|file| format!("{}/{file}", shell_word(place.display())))
             .collect();
         format!(
             "  ssh root@{host} mkdir -p {HOME} &&\n    scp {} root@{target}{HOME}/ &&\n    ssh root@{host} \"chown -R postgres: {HOME} && {then}\"",
@@ -154,7 +155,7 @@ impl Member {
             format!(
                 "  scp 'root@{}{HOME}/pgbouncer*' {}/ &&\n  ",
                 address_prefix(&source.host),
-                place.display()
+                shell_word(place.display())
             )
         });
         Ok(fetch

@@ -63,8 +63,9 @@ impl Differences {
         let more = (open.len() > MOST).then(|| format!("and {} more", open.len() - MOST));
         Err(permanent!(
             "{}. Hint: correct the rows on the target instance, and run `matriarch upgrade status --verify`. To proceed with the target \
-             instance's rows, which may lack committed changes, add --accept-difference {first}",
-            Vec::from_iter(lines.chain(more)).join("; ")
+             instance's rows, which may lack committed changes, add --accept-difference {}",
+            Vec::from_iter(lines.chain(more)).join("; "),
+            crate::text::shell_word(first)
         ))
     }
 }
