@@ -88,7 +88,6 @@ const ACTIONS: [Action; 5] = [
 pub struct Tenant {
     /// The successes of each action since the first round.
     done: Arc<Mutex<BTreeMap<Action, usize>>>,
-    violations: Vec<String>,
     tasks: JoinSet<()>,
 }
 
@@ -134,6 +133,10 @@ impl Tenant {
             violations.push("the primary was replaced or restarted before the first fault".to_owned());
         }
 
+        if !violations.is_empty() {
+            return Err(format!("after the tenant's first round: {}", violations.join("; ")).into());
+        }
+
         let done = Arc::<Mutex<BTreeMap<Action, usize>>>::default();
         let mut tasks = JoinSet::new();
         // Databases are rare, because each costs two checkpoints; messages are frequent, so that one is near the end of the WAL.
@@ -154,11 +157,7 @@ impl Tenant {
                 }
             });
         }
-        Ok(Self {
-            done,
-            violations,
-            tasks,
-        })
+        Ok(Self { done, tasks })
     }
 
     /// Stops it. What it has created stays.
@@ -167,19 +166,18 @@ impl Tenant {
     }
 
     /// Adds what it has done to the verdict, and checks that the recovered cluster knows its status.
-    pub async fn check(mut self, cluster: &TestCluster, verdict: &mut Verdict) {
+    pub async fn check(self, cluster: &TestCluster, verdict: &mut Verdict) {
         let done = self.done.lock().unwrap().clone();
         let counts: Vec<String> = done
             .iter()
             .map(|(action, count)| format!("{action:?} {count}"))
             .collect();
         verdict.count("actions of the tenant after its first round", counts.join(", "));
+        let mut violations = Vec::from_iter(unknown_status(cluster).await);
         if done.is_empty() {
-            self.violations
-                .push("none of its later actions succeeded".to_owned());
+            violations.push("none of its later actions succeeded".to_owned());
         }
-        self.violations.extend(unknown_status(cluster).await);
-        verdict.add_violations("the tenant", &self.violations);
+        verdict.add_violations("the tenant", &violations);
     }
 }
 
