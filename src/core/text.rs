@@ -71,6 +71,7 @@ mod tests {
     #[test]
     fn escaped_json_has_the_same_value() {
         let json = one_line(&serde_json::Value::from(NAME).to_string());
+        assert!(!json.contains(is_special));
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), NAME);
     }
 

@@ -36,7 +36,7 @@ pub async fn move_obstacles(session: &Session) -> Vec<String> {
             let sentence = format!(
                 "proxy sessions in database \"{database}\" will be terminated instead of moved (which does not affect clients of PgBouncer), because {why}"
             );
-            found.push(sentence.replace(char::is_control, "?"));
+            found.push(matriarch_core::text::one_line(&sentence));
         }
         Some(())
     };

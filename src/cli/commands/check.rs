@@ -188,11 +188,8 @@ fn directory(findings: &mut Findings, key: &str, dir: &Path) {
         return;
     };
     if let Err(errno) = access(existing, AccessFlags::W_OK | AccessFlags::X_OK) {
-        let needed = dir
-            .parent()
-            .filter(|parent| !parent.exists())
-            .unwrap_or(dir)
-            .display();
+        let needed = dir.parent().filter(|parent| !parent.exists()).unwrap_or(dir);
+        let needed = matriarch_core::text::shell_word(needed.display());
         findings.errors.push(format!(
             "{key}: cannot write to {}: {}. Hint: run `matriarch check` as the daemon's user; if you did, run as root \
              `mkdir -p {needed} && chown postgres: {needed}`",
