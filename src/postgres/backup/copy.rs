@@ -18,6 +18,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::procedure::backup::duty::CopySpec;
 use matriarch_core::procedure::backup::outage::classify;
+use matriarch_core::text::shell_word;
 use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -399,9 +400,9 @@ impl BackupCopy {
     pub fn connection(&self) -> String {
         format!(
             "-h {} -p {} -U {}",
-            self.server.socket_dir.display(),
+            shell_word(self.server.socket_dir.display()),
             self.server.port,
-            self.repository.postgres.setup().superuser.username
+            shell_word(&self.repository.postgres.setup().superuser.username)
         )
     }
 
