@@ -109,6 +109,8 @@ impl Tenant {
         primary.query("postgres", &role).await?;
         let sessions = Sessions {
             addresses: cluster.data_nodes().iter().map(|node| node.ip).collect(),
+            // Only the production profile has either.
+            has_backups: tls.is_some(),
             tls,
         };
         let homes = [
@@ -204,11 +206,12 @@ async fn unknown_status(cluster: &TestCluster) -> Option<String> {
 struct Sessions {
     addresses: Vec<Ipv4Addr>,
     tls: Option<Arc<ClientConfig>>,
+    has_backups: bool,
 }
 
 impl Sessions {
     async fn act(&self, action: Action, rng: &mut Rng) -> Result<(), Error> {
-        let (database, statements) = statements(action, rng);
+        let (database, statements) = statements(action, self.has_backups, rng);
         self.run(database, &statements).await
     }
 
@@ -265,13 +268,18 @@ impl Sessions {
 }
 
 /// The database in which an action is made, and its statements. Each may follow an action that a fault has interrupted.
-fn statements(action: Action, rng: &mut Rng) -> (&'static str, Vec<String>) {
+fn statements(action: Action, has_backups: bool, rng: &mut Rng) -> (&'static str, Vec<String>) {
     let name = *rng.pick(&NAMES);
     match action {
         Action::Database => {
             let encoding = *rng.pick(&["LATIN1", "SQL_ASCII", "EUC_JP", "UTF8"]);
-            // DROP DATABASE needs the name as a constant.
-            let [plain, odd] = ["tenant_new", "tenant_ü\n'\"\x1b[2J"].map(identifier);
+            // pgBackRest cannot read the manifest of a backup if the name of a database has a line break.
+            let odd = if has_backups {
+                "tenant_ü '\"\x1b[2J"
+            } else {
+                "tenant_ü\n'\"\x1b[2J"
+            };
+            let [plain, odd] = ["tenant_new", odd].map(identifier);
             let statements = vec![
                 format!("DROP DATABASE IF EXISTS {plain}"),
                 format!("DROP DATABASE IF EXISTS {odd}"),
