@@ -6,6 +6,7 @@ use crate::conf::syntax;
 use crate::run::Program;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::{refused, with_timeout};
+use crate::sql::values;
 use crate::wal::timelines::history_line;
 use crate::{Postgres, PostgresError, Tablespace, files};
 use matriarch_core::cluster::{
@@ -21,7 +22,7 @@ const CURRENT_FILES: &str = "SELECT path, pg_catalog.pg_read_binary_file(path) F
     UNION ALL SELECT 'pg_wal/' || name FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '[.]history$') AS file(path), \
     pg_catalog.pg_stat_file(path, true) WHERE NOT isdir AND size < 1048576 \
     AND path !~ '^(postmaster[.]|backup_|tablespace_map|current_logfiles|[.]s[.]PGSQL)|[.](signal|log|csv|matriarch-tmp)$'";
-const OLDEST_SEGMENT: &str = "SELECT '00000001' || min(substr(name, 9)) FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
+const OLDEST_SEGMENT: &str = "SELECT '00000001' || min(substr(name, 9) COLLATE \"C\") FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
 /// The source's report lists them only after its next disk check.
 const TABLESPACES: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
     WHERE pg_catalog.pg_tablespace_location(oid) !~ '^($|pg_tblspc/)'";
@@ -140,13 +141,11 @@ impl Repository {
         let rows = live.query(CURRENT_FILES, &[]).await.map_err(refused(WHAT))?;
         let spaces = live.query(TABLESPACES, &[]).await.map_err(refused(WHAT))?;
         let is_plain = |(path, _): &(String, Vec<u8>)| !path.trim_start_matches("pg_wal/").contains('/');
+        let files: Vec<_> = values::each(WHAT, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
         Ok((
-            rows.iter()
-                .map(|row| (row.get(0), row.get(1)))
-                .filter(is_plain)
-                .collect(),
+            files.into_iter().filter(is_plain).collect(),
             live.value(WHAT, OLDEST_SEGMENT, &[]).await?,
-            spaces.iter().map(|row| (row.get(0), row.get(1))).collect(),
+            values::each(WHAT, &spaces, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?,
         ))
     }
 
