@@ -759,6 +759,17 @@ fn the_duty_rule_table_matches_the_recorded_one() {
 }
 
 #[test]
+fn the_ledger_excludes_older_releases_once_the_log_has_a_higher_level() {
+    let mut fixture = Fixture::new();
+    let before = fixture.ledger.version;
+    fixture.step(Event::Observe);
+    assert_eq!(fixture.ledger.version, before);
+    fixture.cluster.state.raised_level = Some(2);
+    fixture.step(Event::Observe);
+    assert_eq!(fixture.ledger.version, 2);
+}
+
+#[test]
 fn the_report_names_a_rule_only_if_it_is_an_exception() {
     let mut fixture = Fixture::new();
     fixture.is_unanswered = true;

@@ -415,10 +415,10 @@ impl BackupCopy {
 
     /// What [`keep`](Self::keep) has recorded, if it is the result of this attempt.
     pub async fn kept(&self, attempt: RestoreAttempt) -> Result<Option<RestoredCopy>, PostgresError> {
-        let text = self
-            .on_disk(|dir| files::read(&dir.path().join(COMPLETE)))
+        let hint = "end this restore with `matriarch restore finish`, and start another";
+        let found: Option<RestoredCopy> = self
+            .on_disk(|dir| super::read_record(&dir.path().join(COMPLETE), hint))
             .await?;
-        let found: Option<RestoredCopy> = text.and_then(|text| serde_json::from_str(&text).ok());
         Ok(found.filter(|copy| {
             attempt
                 .reserved
