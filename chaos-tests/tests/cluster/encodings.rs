@@ -1,9 +1,14 @@
 //! Names in any encoding, and databases that their owner locks or sets up against every session, have no effect on the cluster.
 
 use crate::health::{await_healthy, await_measured};
+use crate::restore::{await_idle, query_copy};
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch_chaos::{Node, STARTUP_S, generated, plain};
+use matriarch_chaos::cluster::chown_to_postgres;
+use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, generated, plain};
 use serde_json::json;
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt;
+use std::time::UNIX_EPOCH;
 use tokio_postgres::{Client, NoTls};
 
 /// A session of the unprivileged role `tenant` that has run these statements, each by itself.
@@ -111,4 +116,57 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     cluster.nodes[primary].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     cluster.sql("CREATE TABLE written ()").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_pgbackrest_cannot_read_is_no_success() {
+    // PostgreSQL 19 refuses such a name.
+    if !plain::has_pgbackrest() || plain::major() >= 19 {
+        return;
+    }
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    // While the file `hold` exists, a backup waits after the daemon's own checks.
+    let [repository, wrapper, hold] =
+        ["repository", "pgbackrest", "hold"].map(|name| cluster.dir().join(name));
+    let script = format!(
+        "#!/bin/sh\ncase \" $* \" in *' backup '*) while [ -e {0} ]; do touch -c {0}; sleep 0.05; done; esac\nexec pgbackrest \"$@\"\n",
+        hold.display()
+    );
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).unwrap();
+    let section = format!(
+        "  repository: {}\n  binary: {}\n",
+        repository.display(),
+        wrapper.display()
+    );
+    cluster.use_repository(Some(&section));
+    cluster.nodes[0].start();
+    cluster.await_converged(STARTUP_S).await;
+    await_healthy(&cluster, 0).await;
+    await_idle(&cluster, 0).await;
+
+    let node = &cluster.nodes[0];
+    File::create(&hold).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    chown_to_postgres(&hold);
+    let create = async {
+        let is_held = async || hold.metadata().unwrap().modified().unwrap() > UNIX_EPOCH;
+        cluster.until("the backup has begun", RETURN_S, is_held).await;
+        cluster.sql("CREATE DATABASE \"a\nb\"").await;
+        std::fs::remove_file(&hold).unwrap();
+    };
+    let ((code, output), ()) = tokio::join!(node.try_command("backup now"), create);
+    assert!(
+        code == 1 && output.contains("could not read the manifest"),
+        "{output}"
+    );
+    await_idle(&cluster, 0).await;
+    let (code, output) = node.try_command("backup now").await;
+    assert!(code == 1 && output.contains(r#"database "a\nb""#), "{output}");
+
+    // The earlier backup and the WAL have that database.
+    let output = node.command("restore --to latest --side-copy").await;
+    assert_eq!(query_copy(&output, "SELECT count(*) FROM pg_database").await, "4");
+    node.command("restore finish").await;
+    cluster.sql("ALTER DATABASE \"a\nb\" RENAME TO ab").await;
+    cluster.take_backup().await;
 }

@@ -94,6 +94,7 @@ async fn attempt(
                     .test_failure
                     .as_ref()
                     .is_some_and(Failure::is_permanent);
+            input.ops.session.require_names_for_backup().await?;
             // pgBackRest fails unless pg_control has the current timeline, which it gets with the first checkpoint after a promotion.
             input.ops.session.checkpoint().await?;
             let label = repository

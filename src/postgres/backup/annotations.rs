@@ -15,6 +15,8 @@ const MARK: &str = "matriarch";
 const CONFIGURATION: &str = "matriarch-configuration";
 /// The [`FormerParameters`], as JSON in base64.
 const PARAMETERS: &str = "matriarch-parameters";
+/// Marks a backup whose manifest pgBackRest cannot read. Its value means nothing.
+const UNREADABLE: &str = "matriarch-unreadable";
 
 /// An annotation that exists, but cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,6 +78,16 @@ pub(super) fn tablespaces(backup: &Value) -> Option<Result<BTreeSet<u32>, BadAnn
 pub(super) fn mark(tablespaces: &BTreeSet<u32>) -> String {
     let oids: String = tablespaces.iter().map(|oid| format!(",{oid}")).collect();
     format!("--annotation={MARK}=tablespaces{oids}")
+}
+
+/// Whether a backup has been marked with [`mark_unreadable`].
+pub(super) fn is_unreadable(backup: &Value) -> bool {
+    Annotation::of(backup, UNREADABLE).is_some()
+}
+
+/// The option of `pgbackrest annotate` that keeps a backup from being used.
+pub(super) fn mark_unreadable() -> String {
+    format!("--annotation={UNREADABLE}=yes")
 }
 
 /// The value of `PGBACKREST_ANNOTATION` that saves these settings.

@@ -289,14 +289,11 @@ impl Repository {
                 self.identity(),
                 catalog.timeline
             );
-            match self
-                .fill(
-                    &backup.label,
-                    &self.tablespaces(&backup.label).await?,
-                    adjust.clone(),
-                )
-                .await
-            {
+            let restored = match self.tablespaces(&backup.label).await {
+                Ok(spaces) => self.fill(&backup.label, &spaces, adjust.clone()).await,
+                Err(why) => Err(why),
+            };
+            match restored {
                 Ok(()) => break,
                 Err(why) => backup = catalog.instead_of(&backup, &target, why)?,
             }

@@ -575,6 +575,15 @@ impl Repository {
         let (backup, _) = new.ok_or_else(|| {
             transient!("pgBackRest has finished, but the repository does not list a new backup")
         })?;
+        // pgBackRest does not read what it has written. A later backup or restore would fail on it.
+        if let Err(why) = self.tablespaces(&backup.label).await {
+            if why.is_permanent() {
+                let mark = [format!("--set={}", backup.label), annotations::mark_unreadable()];
+                self.run(self.command("annotate", SHORT).args(mark), |_| ())
+                    .await?;
+            }
+            return Err(why);
+        }
         backup.check().map(|()| backup.label)
     }
 
@@ -738,11 +747,21 @@ impl Repository {
     }
 
     /// The tablespaces of a backup, with their directories on the node that took it.
+    ///
+    /// # Errors
+    /// Its manifest cannot be read.
     pub(super) async fn tablespaces(&self, label: &str) -> Result<Vec<Tablespace>, Failure> {
         // Old versions show the details of a backup only as text: `name (16384) => /srv/fast`.
         let mut spaces = Vec::new();
         let mut is_listed = false;
+        // It prints an error as the status, on the following lines, and exits with 0.
+        let mut error: Option<String> = None;
         let read = |line: &str| {
+            match &mut error {
+                Some(text) if text.len() < 1_000 => *text += line,
+                None if line.trim().starts_with("status: error") => error = Some(String::new()),
+                _ => {}
+            }
             let space = line
                 .split_once(") => ")
                 .and_then(|(head, place)| Some((head.rsplit_once('(')?.1.parse().ok()?, place.to_owned())));
@@ -751,7 +770,13 @@ impl Repository {
         };
         self.run(self.command("info", SHORT).arg(format!("--set={label}")), read)
             .await?;
-        Ok(spaces)
+        match error {
+            Some(why) => Err(self.failure(
+                &format!("could not read the manifest of backup {label}"),
+                why.trim(),
+            )),
+            None => Ok(spaces),
+        }
     }
 
     /// Restores the files of a backup into a data directory with these external directories. The caller replaces the recovery
@@ -968,7 +993,7 @@ fn parse_backup(backup: &Value, damaged: &BTreeSet<String>) -> Option<BackupInfo
         wal: start..stop,
         size: number(backup, "/info/size")?,
         stored: number(backup, "/info/repository/delta").unwrap_or(0),
-        is_damaged: damaged.contains(text(backup, "/label")),
+        is_damaged: damaged.contains(text(backup, "/label")) || annotations::is_unreadable(backup),
         lacks_wal: false,
         has_errors: backup.get("error") == Some(&Value::Bool(true)),
         tablespaces: annotations::tablespaces(backup).map(Result::unwrap_or_default),

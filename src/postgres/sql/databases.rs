@@ -9,6 +9,7 @@ use super::startup::Encoding;
 use super::values;
 use crate::{PostgresError, Session};
 use matriarch_core::cluster::Collations;
+use matriarch_core::text::one_line;
 use serde::de::DeserializeOwned;
 use std::collections::btree_map::Entry;
 use std::fmt;
@@ -88,6 +89,21 @@ impl Session {
                 name: row.try_get(1)?,
             })
         })
+    }
+
+    /// Fails if a database has a line break in its name: pgBackRest would write a manifest that it cannot read.
+    pub async fn require_names_for_backup(&self) -> Result<(), PostgresError> {
+        const SQL: &str = "SELECT datname FROM pg_database WHERE position('\\x0a' IN textsend(datname)) > 0";
+        let what = "list its databases";
+        let rows = self.connections.rows(what, SQL, &[]).await?;
+        match values::texts(what, &rows)?.first() {
+            Some(name) => Err(PostgresError::Misconfigured(format!(
+                "pgBackRest cannot back up the cluster while the name of database \"{}\" contains a line break. \
+                 Hint: rename it, and run `matriarch backup now`",
+                one_line(name)
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Adds what `database` needs of the machine to `found`, unless it is being changed or is no longer open.
