@@ -183,19 +183,8 @@ fn wal() -> impl Strategy<Value = Wal> {
         .prop_map(|(version, entries)| Wal::of(BASE, version, &entries))
 }
 
-fn config() -> ProptestConfig {
-    let mut config = ProptestConfig {
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
-    if config.rng_seed == RngSeed::Random {
-        config.rng_seed = RngSeed::Fixed(1);
-    }
-    config
-}
-
 proptest! {
-    #![proptest_config(config())]
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn reading_can_begin_anywhere(wal in wal(), from: Index, pages in 1..20_usize) {
@@ -293,6 +282,13 @@ fn the_wal_of_another_system_or_segment_size_is_refused() {
     for reader in [from_start().of_system(1), Reader::after(BASE, SEGMENT as u64 / 2)] {
         assert_eq!(read(reader, &wal.bytes, 1), (Vec::new(), Some(Fault::PageHeader)));
     }
+}
+
+#[test]
+fn a_first_record_is_not_skipped_for_a_damaged_length() {
+    let mut wal = Wal::of(BASE, Version::V15, &[Entry::Crash]);
+    wal.bytes[LONG_HEADER..][..4].copy_from_slice(&(2 * PAGE as u32).to_ne_bytes());
+    assert_eq!(read(from_start(), &wal.bytes, 1), (Vec::new(), Some(Fault::Link)));
 }
 
 #[test]

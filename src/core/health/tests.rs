@@ -181,7 +181,7 @@ const SITUATIONS: &[Situation] = {
         ("a stalled standby", Warning, |f| leave_quorum(f, 2)),
         ("a pause", Warning, |f| Arc::make_mut(&mut f.state).pause = Pause::On),
         ("a role does not wait", Warning, |f| server(f, 0).weak_commits = vec!["role app (local)".to_owned()]),
-        ("members differ", Warning, |f| { postgres(f, 2).server_version = 150_017; server(f, 2).hba_digest = "other".to_owned(); }),
+        ("members differ", Warning, |f| { postgres(f, 2).server_version = 150_017; for (n, digest) in ["a", "a", "other"].into_iter().enumerate() { server(f, n).hba_digest = digest.to_owned(); } }),
         ("a release that is too old", Critical, |f| measured(f, 2).version = "0.9.0".to_owned()),
         ("an untested version", Warning, |f| for n in 0..3 { postgres(f, n).server_version = 250_000; }),
         ("transaction IDs run out", Warning, |f| server(f, 0).xid_age = 1_200_000_000),

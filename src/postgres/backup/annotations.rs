@@ -22,7 +22,7 @@ const UNREADABLE: &str = "matriarch-unreadable";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "could not parse the annotation {name} of backup {label}: {why}. Hint: to do without it, remove it with \
-     `pgbackrest annotate --set={label} --annotation={name}=`"
+     `pgbackrest annotate --set={label} --annotation={name}=`, given the repository's --config and --stanza"
 )]
 pub struct BadAnnotation {
     label: String,

@@ -105,9 +105,17 @@ impl ConfFiles {
 
     fn restore_included(&self) -> Result<(), PostgresError> {
         let setup = self.postgres.setup();
-        let text = files::read(&setup.data_dir.join(INCLUDED))?;
-        let all: Option<Included> = text.and_then(|text| serde_json::from_str(&text).ok());
-        for (key, text) in all.iter().flatten() {
+        let backup = setup.data_dir.join(INCLUDED);
+        let Some(json) = files::read_bytes(&backup)? else {
+            return Ok(());
+        };
+        let all: Included = serde_json::from_slice(&json).map_err(|why| {
+            PostgresError::Misconfigured(format!(
+                "could not parse {}: {why}. Hint: copy the included configuration files from another member, and remove this file",
+                backup.display()
+            ))
+        })?;
+        for (key, text) in &all {
             let path = path_of(key);
             if !stays_inside(&path) {
                 continue;
