@@ -21,6 +21,11 @@ pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_t
     WHERE pg_catalog.current_setting('idle_session_timeout', true) <> '0'; \
     SELECT pg_catalog.set_config('transaction_timeout', '0', false) WHERE pg_catalog.current_setting('transaction_timeout', true) <> '0'";
 
+/// Undoes whatever else the owner of the session's database has set, including parameters that this table does not know.
+pub const IGNORE_DATABASE_SETTINGS: &str = "SELECT pg_catalog.set_config(name, boot_val, false) FROM pg_catalog.pg_settings \
+    WHERE EXISTS (SELECT FROM pg_catalog.pg_db_role_setting WHERE setrole = 0) AND source = 'database' AND context = 'user' \
+    AND name NOT IN ('synchronous_commit', 'password_encryption', 'lc_monetary')";
+
 /// Makes a session exchange text as it is stored. Shared catalogs and configuration files have no single encoding, so a conversion can
 /// fail on any name, and changes those that a login compares byte by byte.
 pub const NO_CONVERSION: &str = "SET client_encoding = SQL_ASCII";
@@ -50,6 +55,7 @@ const ORDINARY: &[(&str, &str)] = &[
     ("default_transaction_deferrable", "off"),
     // How statements are read, and values written. GMT is the one zone that needs no file.
     ("standard_conforming_strings", "on"),
+    ("array_nulls", "on"),
     ("transform_null_equals", "off"),
     ("quote_all_identifiers", "off"),
     ("row_security", "on"),
@@ -67,6 +73,12 @@ const ORDINARY: &[(&str, &str)] = &[
     ("jit", "off"),
     ("max_parallel_workers_per_gather", "0"),
     ("plan_cache_mode", "auto"),
+    ("geqo", "off"),
+    ("seq_page_cost", "1"),
+    ("random_page_cost", "4"),
+    ("cpu_tuple_cost", "0.01"),
+    ("cpu_index_tuple_cost", "0.005"),
+    ("cpu_operator_cost", "0.0025"),
     ("from_collapse_limit", "8"),
     ("join_collapse_limit", "8"),
     ("enable_bitmapscan", "on"),

@@ -57,6 +57,12 @@ pub enum PostgresError {
         /// The server's message.
         why: String,
     },
+    /// The local server's lock table is full, so that it refuses logins and statements that read a shared catalog.
+    #[error("could not {what}: out of shared memory for locks")]
+    LockTableFull {
+        /// What the statement was for.
+        what: &'static str,
+    },
     /// The local server rejected a statement.
     #[error("could not {what}: {why}")]
     Refused {

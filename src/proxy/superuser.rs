@@ -14,7 +14,9 @@ use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use matriarch_base::clock;
-use matriarch_base::sql::{DISABLE_TIMEOUTS, NO_CONVERSION, Rights, SCAN_APPLICATION};
+use matriarch_base::sql::{
+    DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights, SCAN_APPLICATION,
+};
 use matriarch_base::tls::client::{Verification, client_config};
 use matriarch_core::cluster::{Endpoint, Epoch, Moment};
 use matriarch_core::config::MoveSessions;
@@ -519,7 +521,9 @@ async fn connect(
     if system.is_some_and(|system| system != found.cast_unsigned()) {
         return Err(Failure::refused("the server belongs to another cluster"));
     }
-    client.batch_execute(DISABLE_TIMEOUTS).await?;
+    client
+        .batch_execute(&format!("{DISABLE_TIMEOUTS}; {IGNORE_DATABASE_SETTINGS}"))
+        .await?;
     Ok(client)
 }
 

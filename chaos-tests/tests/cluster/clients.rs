@@ -271,8 +271,8 @@ async fn a_session_is_moved_with_its_state_or_terminated() {
     );
 
     for (setting, planned, moves) in [
-        ("always", true, true),
-        ("always", false, false),
+        ("switchover", true, true),
+        ("switchover", false, false),
         ("never", true, false),
     ] {
         let case = Case { moves, ..CASES[0] };

@@ -5,6 +5,7 @@ use crate::restore::{await_idle, query_copy};
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, generated, plain};
+use matriarch_core::cluster::Code;
 use serde_json::json;
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -51,6 +52,8 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         "role = tenant",
         "work_mem = 64",
         "debug_print_plan = on",
+        "geqo_threshold = 2",
+        "cpu_tuple_cost = 1e308",
     ];
     for (since, setting) in [(14, "idle_session_timeout = 1"), (17, "transaction_timeout = 1")] {
         if plain::major() >= since {
@@ -91,8 +94,22 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     ];
     tenant(node, "latin1", &in_latin1).await;
 
+    tenant(node, "postgres", &["CREATE DATABASE closed"]).await;
+    tenant(
+        node,
+        "closed",
+        &["BEGIN; CREATE TABLE t (id int PRIMARY KEY); PREPARE TRANSACTION 'closed'"],
+    )
+    .await;
+    tenant(
+        node,
+        "postgres",
+        &["ALTER DATABASE closed ALLOW_CONNECTIONS false"],
+    )
+    .await;
+
     // On a standby, only the daemon connects to them.
-    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname LIKE 'host=%') FROM pg_stat_database WHERE datid >= 16384";
+    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname LIKE 'host=%') FROM pg_stat_database WHERE datid >= 16384 AND datname <> 'closed'";
     let is_visited = async || cluster.nodes[standby].postgres.sql(visited).await.as_deref() == Ok("t");
     cluster
         .until("every database is checked", RETURN_S, is_visited)
@@ -108,6 +125,18 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         cluster.take_backup().await;
         cluster.await_first_backup().await;
         node.command("backup verify").await;
+    }
+
+    // The locks of a session outlast the statement that has failed for lack of room.
+    for member in &cluster.nodes {
+        let hog = tenant(member, "postgres", &[]).await;
+        let fill = "SELECT count(pg_advisory_lock(key)) FROM generate_series(2, 1000000) key";
+        for _ in 0..2 {
+            hog.batch_execute(fill).await.unwrap_err();
+        }
+        cluster
+            .until("the session is terminated", RETURN_S, async || hog.is_closed())
+            .await;
     }
     await_healthy(&cluster, standby).await;
 
@@ -169,4 +198,29 @@ async fn a_backup_that_pgbackrest_cannot_read_is_no_success() {
     node.command("restore finish").await;
     cluster.sql("ALTER DATABASE \"a\nb\" RENAME TO ab").await;
     cluster.take_backup().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_report_does_not_grow_with_the_texts_of_a_collation() {
+    let cluster = TestCluster::start(1, Options::long_lease()).await;
+    let icu = cluster.sql("SELECT count(*) FROM pg_collation WHERE collprovider = 'i'");
+    // PostgreSQL 13 may have been built without ICU.
+    if icu.await == "0" {
+        return;
+    }
+    let create = "DO $$ BEGIN EXECUTE format('CREATE COLLATION long (provider = icu, locale = de, version = %L)', repeat('v', 300000)); END $$; \
+        SET client_min_messages = error; CREATE TABLE t (name text COLLATE long PRIMARY KEY)";
+    cluster.sql(create).await;
+    // A new database makes the daemon check all of them.
+    cluster.sql("CREATE DATABASE later").await;
+    let changed = async || {
+        let all = cluster.nodes[0].rest.conditions().await?;
+        all.into_iter()
+            .find(|it| it.code == Code::CollationVersionChanged)
+    };
+    let text = cluster
+        .find("the version is reported", RETURN_S, changed)
+        .await
+        .to_string();
+    assert!(text.contains("vvv") && text.len() < 1_000, "{} bytes", text.len());
 }

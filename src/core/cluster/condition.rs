@@ -114,7 +114,7 @@ codes! {
     NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";
     FailoverSlow "failover-slow" Failover Warning "end the queries that block its replay, lower max_standby_streaming_delay, or check its disk";
     Paused "paused" Failover Warning "run `matriarch resume` after the maintenance";
-    LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser or pg_hba.conf, and run `matriarch reload`";
+    LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser, postgresql.database or pg_hba.conf, and run `matriarch reload`";
     ReplicationLoginFailed "replication-login-failed" Failover Critical "if the login is rejected, correct postgresql.authentication.replication or pg_hba.conf and run `matriarch reload`; otherwise check the network and postgresql.connect_address";
     GuardDown "guard-down" Failover Critical "check the member's log, and restart its daemon";
     WatchdogFailed "watchdog-failed" Failover Warning "check watchdog.device and its permissions";

@@ -127,6 +127,9 @@ pub struct Measurements {
     pub shared_settings: BTreeMap<String, String>,
     /// Why a measurement has failed.
     pub error: Option<String>,
+    /// Whether the cause is that the server's shared lock table is full.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lock_table_full: bool,
     /// In a standby cluster: the major versions of PostgreSQL whose binaries are installed.
     pub installed_majors: Option<Vec<u32>>,
     /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.

@@ -214,6 +214,7 @@ const SITUATIONS: &[Situation] = {
         ("the gate stays closed", Critical, |f| report(f, 0).serves = false),
         ("commits wait", Critical, |f| server(f, 0).commit_wait_ms = 20_000),
         ("transaction IDs have run out", Critical, |f| server(f, 0).xid_age = 2_144_483_647),
+        ("the lock table is full", Critical, |f| { let it = measured(f, 0); it.server = None; it.is_lock_table_full = true; it.error = Some("out of shared memory for locks".into()); }),
         ("no free connection", Critical, |f| server(f, 0).connections = Usage { used: 97, limit: 97 }),
         ("a full disk", Critical, |f| measured(f, 2).volumes = [("/srv/pg".to_owned(), Usage { used: 98 << 30, limit: 100 << 30 })].into()),
         ("archive_command fails", Critical, |f| archiver(f, 6_000, Some("000000010000000000000005"))),

@@ -1,6 +1,6 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
-use super::{Evidence, list, other_clusters, running, server};
+use super::{Evidence, list, measurements, other_clusters, running, server};
 use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
 use core::net::IpAddr;
 use std::collections::BTreeSet;
@@ -57,6 +57,11 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
                 format!("all {limit} connections for clients are in use, so new ones are rejected"),
             );
         }
+    }
+    if measurements(leader).is_some_and(|it| it.is_lock_table_full) {
+        let text = "its shared lock table is full, so new connections are rejected. Hint: end the sessions or prepared transactions that \
+            have the most rows in pg_locks";
+        add(Code::ConnectionsExhausted, text.to_owned());
     }
     if let Some((address, holders)) = vip(evidence).filter(|(_, holders)| holders.len() != 1 && !is_standby) {
         let place = if holders.is_empty() {

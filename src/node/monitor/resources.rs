@@ -11,7 +11,7 @@ use matriarch_core::cluster::{
     waits_for_standbys,
 };
 use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
-use matriarch_postgres::{self as postgres, ConfigurationFiles, Probe};
+use matriarch_postgres::{self as postgres, ConfigurationFiles, PostgresError, Probe};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -54,7 +54,9 @@ impl Check for Resources {
         let mut all = measured.map_err(Failure::transient)?;
         if let (Some((ops, probe)), Some(section)) = (&input.server, &input.config.postgresql) {
             let measured = async {
-                let (server, generation) = self.measure_server(ops, probe, input).await?;
+                let activity = ops.session.activity().await;
+                all.is_lock_table_full = matches!(activity, Err(PostgresError::LockTableFull { .. }));
+                let (server, generation) = self.measure_server(activity?, probe, input);
                 let server = all.server.insert(server);
                 self.add_configuration(server, generation, (ops, probe), section, input)
                     .await
@@ -70,13 +72,12 @@ impl Check for Resources {
 
 impl Resources {
     /// The values that change at any time, and the generation of [`postgres::Activity`].
-    async fn measure_server(
+    fn measure_server(
         &mut self,
-        ops: &PostgresOps,
+        activity: postgres::Activity,
         probe: &Probe,
         input: &Input,
-    ) -> Result<(ServerMeasurements, String), Failure> {
-        let activity = ops.session.activity().await?;
+    ) -> (ServerMeasurements, String) {
         let now = clock::now();
         let mut server = activity.server;
         let in_force = &probe.in_force;
@@ -99,7 +100,7 @@ impl Resources {
         .into_iter()
         .filter(|(_, is_on)| !is_on);
         server.unsafe_writes = off.map(|(name, _)| name.to_owned()).collect();
-        Ok((server, activity.generation))
+        (server, activity.generation)
     }
 
     /// Adds what depends on the configuration files. After an error, that remains unknown.

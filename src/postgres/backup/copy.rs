@@ -426,18 +426,27 @@ impl BackupCopy {
         }))
     }
 
-    /// Nothing can commit them any more, and their locks would block readers.
+    /// Nothing can commit them any more, and their locks would block readers. One in a closed database stays, as in any recovery.
     async fn roll_back_prepared(&self) -> Result<(), PostgresError> {
         const WHAT: &str = "roll back the prepared transactions of the copy";
         let first = self
             .server
             .connect(&self.repository.postgres.setup().database)
             .await?;
-        let list = "SELECT textsend(database), textsend(gid) FROM pg_prepared_xacts";
+        let list = "SELECT textsend(database), textsend(gid), datallowconn FROM pg_prepared_xacts JOIN pg_database ON datname = database";
         let rows = first.query(list, &[]).await.map_err(refused(WHAT))?;
-        let prepared: Vec<(Vec<u8>, Vec<u8>)> =
-            values::each(WHAT, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
-        for (database, gid) in prepared {
+        let prepared: Vec<(Vec<u8>, Vec<u8>, bool)> = values::each(WHAT, &rows, |row| {
+            Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))
+        })?;
+        for (database, gid, is_open) in prepared {
+            if !is_open {
+                let [database, gid] = [&database, &gid].map(|name| String::from_utf8_lossy(name));
+                tracing::warn!(
+                    "prepared transaction {gid} remains in the restored data, because database {database} accepts no connections. \
+                     Hint: allow them, and run ROLLBACK PREPARED"
+                );
+                continue;
+            }
             // It is in the encoding of its database.
             let escaped: String = gid.iter().map(|byte| format!("\\x{byte:02x}")).collect();
             let statement = format!("ROLLBACK PREPARED E'{escaped}'");
@@ -453,13 +462,12 @@ impl BackupCopy {
                 .server
                 .connect(&self.repository.postgres.setup().database)
                 .await?;
-            first
-                .run(
-                    "open the databases of the copy",
-                    "UPDATE pg_database SET datallowconn = true",
-                )
-                .await?;
-            let list = "SELECT array_agg(textsend(datname)) FROM pg_database WHERE datconnlimit <> -2";
+            // A prepared transaction may have locked a row.
+            let open = "UPDATE pg_database SET datallowconn = true \
+                WHERE oid IN (SELECT oid FROM pg_database WHERE NOT datallowconn FOR UPDATE SKIP LOCKED)";
+            first.run("open the databases of the copy", open).await?;
+            self.roll_back_prepared().await?;
+            let list = "SELECT array_agg(textsend(datname)) FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
             first
                 .value::<Vec<Vec<u8>>>("list the databases of the copy", list, &[])
                 .await

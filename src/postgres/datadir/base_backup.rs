@@ -52,10 +52,8 @@ impl NewData {
         let program = || {
             let program = Program::long("pg_basebackup")
                 .waiting_up_to(checkpoint)
-                .env(
-                    "PGOPTIONS",
-                    Rights::Ordinary.options(Some(self.postgres.version().major)),
-                )
+                // The upstream cluster of a standby cluster may have another version.
+                .env("PGOPTIONS", Rights::Ordinary.options(None))
                 .arg("-D")
                 .arg(&target);
             setup

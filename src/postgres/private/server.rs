@@ -5,11 +5,11 @@ use crate::run::Program;
 use crate::server::log_line::LogLine;
 use crate::server::shared_memory;
 use crate::sql::connections::Connection;
-use crate::sql::routes::socket_path;
+use crate::sql::routes::{ConnectError, socket_path};
 use crate::sql::session::with_timeout;
 use crate::sql::startup::{Encoding, Startup};
 use crate::{Postgres, PostgresError, files};
-use matriarch_base::sql::Rights;
+use matriarch_base::sql::{IGNORE_DATABASE_SETTINGS, Rights};
 use nix::sys::signal::{SIGINT, kill};
 use nix::unistd::Pid;
 use std::path::PathBuf;
@@ -150,7 +150,9 @@ impl PrivateServer {
         };
         let log_in = async {
             let stream = UnixStream::connect(socket_path(&self.socket_dir, self.port)).await?;
-            startup.log_in(stream).await
+            let connection = startup.log_in(stream).await?;
+            connection.batch_execute(IGNORE_DATABASE_SETTINGS).await?;
+            Ok::<_, ConnectError>(connection)
         };
         let work = async {
             log_in

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 use tokio_postgres::{Client, Row, Statement};
 
@@ -192,7 +193,13 @@ impl Connections {
 
     /// Connects to the usual database over this route.
     pub(super) async fn connect_over(&self, route: &Route) -> Result<Connection, ConnectError> {
-        Box::pin(route.connect(&self.data_dir, route.database.as_bytes(), Encoding::Bytes)).await
+        let connect = || Box::pin(route.connect(&self.data_dir, route.database.as_bytes(), Encoding::Bytes));
+        let first = connect().await;
+        let lacks_memory = matches!(&first, Err(failure) if failure.code == Some(SqlState::OUT_OF_MEMORY));
+        if lacks_memory && Box::pin(self.free_lock_table()).await {
+            return connect().await;
+        }
+        first
     }
 
     /// Opens a new connection over the first route that works: pg_hba.conf may reject one route and accept the next, and the

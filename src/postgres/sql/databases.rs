@@ -4,12 +4,12 @@
 
 use super::connections::{Connection, query};
 use super::measure::{SERVER_TIMEOUT, TIMEOUT, as_bytes, json};
-use super::session::{refused, with_timeout};
+use super::session::{MAX_MESSAGE, refused, with_timeout};
 use super::startup::Encoding;
 use super::values;
 use crate::{PostgresError, Session};
 use matriarch_core::cluster::Collations;
-use matriarch_core::text::one_line;
+use matriarch_core::text::{one_line, shortened};
 use serde::de::DeserializeOwned;
 use std::collections::btree_map::Entry;
 use std::fmt;
@@ -25,10 +25,13 @@ const VERSION: &str = "SELECT concat(xmin, ' ', xmax) FROM pg_database WHERE oid
     AND NOT EXISTS (SELECT FROM pg_locks WHERE (classid, objid) = ('pg_database'::regclass, $1) AND mode = 'AccessExclusiveLock')";
 
 /// The collations of the current database that depend on a library: a description, the OID, and the recorded and the actual
-/// version. `ACTUAL` is the version of the default collation.
+/// version. `ACTUAL` is the version of the default collation. Their creator chooses all of these texts, and they go into every report.
 const COLLATIONS: &str = r#"
-SELECT coalesce(json_agg(json_build_array(concat_ws(' ', CASE provider WHEN 'i' THEN 'ICU' ELSE 'libc' END, locale, rules,
-    '(' || getdatabaseencoding() || ')'), id, recorded, actual) ORDER BY id), '[]')
+SELECT coalesce(json_agg(json_build_array(
+    CASE WHEN length(key) > 100 THEN left(key, 80) || '... ' || left(encode(sha256(textsend(key)), 'hex'), 12) ELSE key END,
+    id, left(recorded, 100), left(actual, 100)) ORDER BY id), '[]')
+FROM (SELECT concat_ws(' ', CASE provider WHEN 'i' THEN 'ICU' ELSE 'libc' END, locale, rules, '(' || getdatabaseencoding() || ')') AS key,
+  id, recorded, actual
 FROM (SELECT coalesce(j ->> 'datlocprovider', 'c'), coalesce(j ->> 'datlocale', j ->> 'daticulocale', j ->> 'datcollate'),
       j ->> 'daticurules', '"default"'::regcollation::oid::bigint, j ->> 'datcollversion', ACTUAL
     FROM pg_database d, to_jsonb(d) j WHERE datname = current_database()
@@ -38,7 +41,9 @@ FROM (SELECT coalesce(j ->> 'datlocprovider', 'c'), coalesce(j ->> 'datlocale', 
     FROM pg_collation c, to_jsonb(c) j WHERE collprovider <> 'd' AND c.oid IN (
       SELECT unnest(indcollation::oid[]) FROM pg_index UNION SELECT unnest(partcollation::oid[]) FROM pg_partitioned_table)
   ) AS used (provider, locale, rules, id, recorded, actual)
-WHERE provider <> 'b' AND locale NOT IN ('C', 'POSIX')"#;
+WHERE provider <> 'b' AND locale NOT IN ('C', 'POSIX') ORDER BY id LIMIT 100) AS oldest"#;
+/// The most collations of all databases together whose order is tested.
+const MAX_COLLATIONS: usize = 200;
 
 /// Sets `matriarch.digest` to a digest of the order in which the collation `%s` sorts about 10,000 strings: every Latin, Greek and Cyrillic character and a sample
 /// of the others, alone and between letters and digits, where punctuation and contractions matter.
@@ -185,7 +190,9 @@ impl Session {
                      provides version {actual}"
                 ));
             }
-            if let Entry::Vacant(entry) = found.orders.entry(key) {
+            if found.orders.len() < MAX_COLLATIONS
+                && let Entry::Vacant(entry) = found.orders.entry(key)
+            {
                 // Only the server can spell the name of the collation in the encoding of the database.
                 let sql = format!(
                     "{SERVER_TIMEOUT}; DO $d$ BEGIN EXECUTE format($q${ORDER}$q$, {oid}::regcollation); END $d$; {}",
@@ -212,7 +219,7 @@ async fn read<T: DeserializeOwned>(
             .await
             .map_err(|why| match why.as_db_error() {
                 Some(error) if DEFECTS.iter().any(|class| error.code().code().starts_with(class)) => {
-                    PostgresError::Misconfigured(error.message().to_owned())
+                    PostgresError::Misconfigured(shortened(error.message().to_owned(), MAX_MESSAGE))
                 }
                 _ => refused(what)(why),
             })?;

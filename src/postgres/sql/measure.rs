@@ -1,5 +1,6 @@
 //! The statements of the health model. They work on primaries and standbys of every supported version.
 
+use super::lock_table;
 use super::session::{refused, with_timeout};
 use crate::{PostgresError, Session};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -85,16 +86,26 @@ impl Session {
     async fn measure<T: DeserializeOwned>(&self, what: &'static str, sql: &str) -> Result<T, PostgresError> {
         let work = async {
             let connection = self.connections.spare_or_new().await?;
-            let messages = connection.simple_query(&as_bytes(sql)).await;
-            json(what, &messages.map_err(refused(what))?)
+            let mut result = connection.simple_query(&as_bytes(sql)).await;
+            if result.as_ref().is_err_and(lock_table::is_full) && self.connections.free_lock_table().await {
+                result = connection.simple_query(&as_bytes(sql)).await;
+            }
+            match result {
+                Ok(messages) => json(what, &messages),
+                Err(why) if lock_table::is_full(&why) => Err(PostgresError::LockTableFull { what }),
+                Err(why) => Err(refused(what)(why)),
+            }
         };
         with_timeout(&format!("the statement to {what}"), TIMEOUT, work).await
     }
 }
 
-/// The statements that run a query for one JSON value, which may contain text in several encodings.
+/// The statements that run a query for one JSON value, which may contain text in several encodings. A value that is larger than
+/// any query here should return is cut, and is then an error.
 pub(super) fn as_bytes(query: &str) -> String {
-    format!("{SERVER_TIMEOUT}; SELECT translate(encode(textsend(({query}\n)::text), 'base64'), chr(10), '')")
+    format!(
+        "{SERVER_TIMEOUT}; SELECT translate(encode(substring(textsend(({query}\n)::text) FOR 1000000), 'base64'), chr(10), '')"
+    )
 }
 
 /// Reads the result of [`as_bytes`].

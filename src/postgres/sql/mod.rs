@@ -6,6 +6,7 @@ pub(super) mod databases;
 pub(super) mod drain;
 pub(super) mod drill;
 pub(super) mod identity;
+mod lock_table;
 mod login_test;
 pub(super) mod measure;
 mod planned_stop;
@@ -19,6 +20,7 @@ pub(super) mod spare_connections;
 pub(super) mod startup;
 pub(super) mod values;
 
-/// Whether a row of `pg_stat_activity` is a session of the daemon or a proxy. Any role can take their names.
-pub(crate) const IS_OURS: &str =
-    "(application_name LIKE 'matriarch%' AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE'))";
+/// Whether a row of `pg_stat_activity` is a session of the daemon or a proxy. Any role can take their names. It reads no shared catalog,
+/// which would fail while the lock table is full.
+pub(crate) const IS_OURS: &str = "(application_name LIKE 'matriarch%' \
+    AND usesysid = (SELECT own.usesysid FROM pg_catalog.pg_stat_get_activity(pg_catalog.pg_backend_pid()) own))";

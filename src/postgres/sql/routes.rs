@@ -6,7 +6,7 @@ use super::session::{PROBE_TIMEOUT, error_message, is_permanent};
 use super::startup::{APPLICATION, Encoding, Startup};
 use crate::files::Owner;
 use crate::{Login, PostgresError, Setup};
-use matriarch_base::sql::{DISABLE_TIMEOUTS, NO_CONVERSION, Rights};
+use matriarch_base::sql::{DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights};
 use matriarch_base::sys::as_effective_user;
 use matriarch_base::tls::client::{ClientIdentity, Verification, client_config};
 use matriarch_core::cluster::Endpoint;
@@ -127,6 +127,7 @@ impl Route {
             let proof = identity::verify_server(&connection, postmaster, data_dir).await;
             proof.map_err(|other_server| refusal(&other_server))?;
         }
+        connection.batch_execute(IGNORE_DATABASE_SETTINGS).await?;
         Ok(connection)
     }
 
@@ -212,7 +213,9 @@ pub(super) async fn connect_to(
                 _ => Connection::spawn(config.connect(tls(login, verification(login))?).await?),
             };
             connection
-                .batch_execute(&format!("{NO_CONVERSION}; {DISABLE_TIMEOUTS}"))
+                .batch_execute(&format!(
+                    "{NO_CONVERSION}; {DISABLE_TIMEOUTS}; {IGNORE_DATABASE_SETTINGS}"
+                ))
                 .await?;
             Ok::<_, ConnectError>(connection)
         };

@@ -6,6 +6,7 @@ use super::spare_connections::Purpose;
 use super::values;
 use crate::{Connections, Postgres, PostgresError, Probe, Slots, stall};
 use matriarch_core::cluster::{Lsn, MemberName};
+use matriarch_core::text::shortened;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -336,11 +337,18 @@ pub(crate) fn parse_lsn(
     })
 }
 
+/// How many bytes of a server's message are kept. It may quote a value of any length, and may go into a report.
+pub(super) const MAX_MESSAGE: usize = 2_000;
+
 /// The server's message if there is one; never the statement, which may hold a password.
 pub(crate) fn error_message(why: &tokio_postgres::Error) -> String {
     use std::error::Error;
     match (why.as_db_error(), why.source()) {
-        (Some(db), _) => format!("{} ({})", db.message(), db.code().code()),
+        (Some(db), _) => format!(
+            "{} ({})",
+            shortened(db.message().to_owned(), MAX_MESSAGE),
+            db.code().code()
+        ),
         (None, Some(source)) => source.to_string(),
         (None, None) => why.to_string(),
     }

@@ -50,6 +50,12 @@ impl Connections {
         work(&mut self.spares.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// A spare connection that is open, preferably the one that runs no checkpoint.
+    pub(super) fn any_spare(&self) -> Option<Arc<Connection>> {
+        let all = self.with_spares(|spares| [spares.short.clone(), spares.long.clone()]);
+        all.into_iter().flatten().find(|spare| !spare.is_closed())
+    }
+
     /// The server's message if it rejected the last login.
     pub fn refused(&self) -> Option<String> {
         self.with_spares(|spares| spares.refused.as_ref().map(|(why, _)| why.clone()))

@@ -3,7 +3,7 @@
 use crate::cluster::Failure;
 
 /// Parts of messages that prove a cause outside of the backup. Every other error counts against it.
-const OUTAGES: [&str; 27] = [
+const OUTAGES: [&str; 28] = [
     // The storage or the network. pgBackRest has the codes for a host that cannot be reached, a lock that is held, and a failed service.
     "HostConnectError",
     "ServiceError",
@@ -32,6 +32,8 @@ const OUTAGES: [&str; 27] = [
     "signal 9",
     "terminated on signal",
     "administrator command",
+    // The check writes to the copy, which the wraparound stop prevents.
+    "to avoid wraparound data loss",
     // A library or a locale is not installed.
     "could not access file",
     "incompatible with operating system",
