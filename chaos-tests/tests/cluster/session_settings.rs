@@ -45,9 +45,10 @@ async fn no_setting_hinders_the_daemon_or_records_its_statements() {
 
     cluster.nodes[primary].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+    cluster.sql("SELECT 'of a client'").await;
     let logs: String = cluster.nodes.iter().map(Node::log).collect();
     assert!(
-        logs.contains("<postgres judge> LOG:  statement"),
+        logs.contains("<postgres judge> LOG:  statement: SELECT 'of a client'"),
         "the server logs statements"
     );
     let is_ours = |line: &&str| line.contains("<postgres matriarch") && line.contains("LOG:  ");
