@@ -98,7 +98,7 @@ impl Postgres {
 
     /// One statement in each line. The settings of the session are not on the command line, where they would apply to the recovery target.
     fn first_statements(&self) -> String {
-        let settings = Rights::Superuser.settings(Some(self.version().major));
+        let settings = Rights::Superuser.settings(None);
         let set = |(name, value)| format!("SELECT pg_catalog.set_config('{name}', '{value}', false)\n");
         let mut lines: String = settings.into_iter().map(set).collect();
         let superuser = &self.setup().superuser;
