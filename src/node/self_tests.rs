@@ -42,12 +42,13 @@ pub(super) async fn run(check: Check, config: Arc<Config>, session: Option<Sessi
                 .await
                 .ok()
                 .flatten();
-            let counter = || completed_write_ms(&sysfs_dir(device?));
-            let mut before = counter();
-            while before.is_some() {
+            let counters = || Writes::of(&sysfs_dir(device?));
+            let mut last = counters();
+            while let Some(before) = last {
                 tokio::time::sleep(DEVICE_INTERVAL).await;
-                let now = counter();
-                if std::mem::replace(&mut before, now) < now {
+                let now = counters();
+                if now.is_some_and(|now| now.has_advanced(before)) {
+                    last = now;
                     report(CheckResult::Queued).await;
                 }
             }
@@ -70,24 +71,49 @@ fn sysfs_dir(device: u64) -> PathBuf {
     format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device)).into()
 }
 
-/// A counter that grows only when the block device with this directory completes a write: the time that its writes have taken.
-///
-/// The counters of writes and sectors do not: on older kernels, device-mapper and md raise them when a write is submitted, also to a
-/// disk that hangs. An md array of such a kernel may not measure time at all, and is then judged by its disks.
-fn completed_write_ms(dir: &Path) -> Option<u64> {
-    let counters = std::fs::read_to_string(dir.join("stat")).ok()?;
-    let own: u64 = counters.split_whitespace().nth(7)?.parse().ok()?;
-    if own > 0 {
-        return Some(own);
+/// The counters of a block device's writes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Writes {
+    /// On older kernels, device-mapper and md raise this when a write is submitted, also to a disk that hangs.
+    sectors: u64,
+    /// The time that they have taken, which is added at completion. It includes flushes, which a frozen file system still completes.
+    ms: u64,
+}
+
+impl Writes {
+    /// Those of the device with this directory. An md array of an older kernel may not measure time, and is then judged by its disks.
+    fn of(dir: &Path) -> Option<Self> {
+        let counters = std::fs::read_to_string(dir.join("stat")).ok()?;
+        let field = |index| counters.split_whitespace().nth(index)?.parse().ok();
+        let own = Self {
+            sectors: field(6)?,
+            ms: field(7)?,
+        };
+        if own.ms > 0 {
+            return Some(own);
+        }
+        // The disks of a partition are listed in its parent's directory.
+        let whole = if dir.join("partition").exists() {
+            dir.join("..")
+        } else {
+            dir.to_owned()
+        };
+        let disks = whole.join("slaves").read_dir().into_iter().flatten().flatten();
+        let add = |sum: Self, disk: Self| Self {
+            sectors: sum.sectors + disk.sectors,
+            ms: sum.ms + disk.ms,
+        };
+        Some(
+            disks
+                .filter_map(|disk| Self::of(&disk.path()))
+                .fold(Self::default(), add),
+        )
     }
-    // The disks of a partition are listed in its parent's directory.
-    let whole = if dir.join("partition").exists() {
-        dir.join("..")
-    } else {
-        dir.to_owned()
-    };
-    let disks = whole.join("slaves").read_dir().into_iter().flatten().flatten();
-    Some(disks.filter_map(|disk| completed_write_ms(&disk.path())).sum())
+
+    /// Whether data has been written since `before`. Neither counter shows that alone.
+    fn has_advanced(self, before: Self) -> bool {
+        self.sectors > before.sectors && self.ms > before.ms
+    }
 }
 
 async fn attempt(check: Check, config: Arc<Config>, session: Option<Session>) -> CheckResult {
@@ -229,19 +255,26 @@ mod tests {
         let volume = sysfs.path().join("dm-0");
         let array = sysfs.path().join("md0");
         let disk = array.join("slaves/sda");
-        let counters = || [&volume, &array].map(|dir| completed_write_ms(dir).unwrap());
+        let counters = || [&volume, &array].map(|dir| Writes::of(dir).unwrap());
         set_counters(&volume, 100, 50, 0);
         set_counters(&array, 100, 0, 0);
         set_counters(&disk, 100, 40, 0);
         let before = counters();
+        let advanced = || [0, 1].map(|device| counters()[device].has_advanced(before[device]));
+        set_counters(&volume, 100, 60, 0);
+        set_counters(&disk, 100, 50, 0);
+        assert_eq!(advanced(), [false; 2], "only a flush has completed");
         set_counters(&volume, 130, 50, 30);
         set_counters(&array, 130, 0, 0);
         set_counters(&disk, 100, 40, 30);
-        assert_eq!(counters(), before, "writes were submitted to a disk that hangs");
+        assert_eq!(
+            advanced(),
+            [false; 2],
+            "writes were submitted to a disk that hangs"
+        );
         set_counters(&volume, 130, 950, 29);
         set_counters(&disk, 101, 940, 29);
-        let after = counters();
-        assert!(after[0] > before[0] && after[1] > before[1], "one has completed");
-        assert_eq!(completed_write_ms(&sysfs.path().join("nfs")), None);
+        assert_eq!(advanced(), [true; 2], "one has completed");
+        assert!(Writes::of(&sysfs.path().join("nfs")).is_none());
     }
 }
