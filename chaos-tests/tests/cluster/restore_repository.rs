@@ -331,7 +331,7 @@ async fn two_repositories_survive_a_failover_and_the_outage_of_either() {
         side_copy(&cluster, primary, &["--to", "latest", "--repo", "1"]).await,
         "3"
     );
-    let listed = run(&cluster, primary, 0, &["backup", "list"]).await;
+    let listed = run(&cluster, primary, 0, &["backup", "list", "--repo", "1"]).await;
     assert_eq!(
         listed.matches(" UTC").count(),
         1,
