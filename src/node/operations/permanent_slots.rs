@@ -8,7 +8,7 @@ use matriarch_core::config::SYNCHRONIZES_SLOTS;
 use matriarch_core::node::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
 use matriarch_postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
 use matriarch_watch::Latest;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 use std::time::Duration;
 
@@ -17,6 +17,9 @@ const STOP: Duration = Duration::from_secs(60);
 
 /// The first major version in which a standby can have logical slots of its own.
 const DECODES_ON_STANDBYS: u32 = 16;
+
+/// So many slots are maintained without checking whether they fit.
+const ALWAYS_TRIED: usize = 16;
 
 /// The slots that could not be maintained, one message each.
 #[derive(Default)]
@@ -89,7 +92,9 @@ async fn follow(
     problems: &mut Problems,
 ) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
-    let (physical, logical) = by_type(&work.permanent);
+    let (mut physical, logical) = by_type(&work.permanent);
+    let surplus = surplus(ops, work, problems).await;
+    physical.retain(|name| !surplus.contains(name));
     for name in &physical {
         problems.note(name, server.ensure_named(from_ref(name), true).await);
     }
@@ -219,10 +224,11 @@ pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> L
     if let Err(why) = server.forget_logical_except(&logical, own).await {
         problems.0.push(why.to_string());
     }
-    for name in &physical {
+    let surplus = surplus(ops, work, &mut problems).await;
+    for name in physical.iter().filter(|name| !surplus.contains(*name)) {
         problems.note(name, server.ensure_named(from_ref(name), false).await);
     }
-    for (name, slot) in slots {
+    for (name, slot) in slots.iter().filter(|(name, _)| !surplus.contains(*name)) {
         let PermanentSlot::Logical { database, plugin } = slot else {
             continue;
         };
@@ -274,6 +280,32 @@ pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> L
         problems: problems.0,
         ..LogicalSlots::default()
     }
+}
+
+/// The missing slots beyond the first `max_replication_slots`. They cannot fit, and failing for each would delay the node's other work.
+async fn surplus(ops: &PostgresOps, work: &SlotWork, problems: &mut Problems) -> BTreeSet<String> {
+    if work.permanent.len() <= ALWAYS_TRIED {
+        return BTreeSet::new();
+    }
+    let mut missing: Vec<String> = work.permanent.keys().cloned().collect();
+    let server = ops.session.slots();
+    let read = tokio::try_join!(
+        server.places(&missing),
+        ops.session.numbers(&["max_replication_slots"])
+    );
+    let Ok((existing, limits)) = read.inspect_err(|why| problems.0.push(why.to_string())) else {
+        return missing.into_iter().collect();
+    };
+    missing.retain(|name| !existing.contains_key(name));
+    let limit = limits.into_values().next().unwrap_or(0) as usize;
+    let surplus: BTreeSet<String> = missing.into_iter().skip(limit).collect();
+    if !surplus.is_empty() {
+        problems.0.push(format!(
+            "slots lists {} replication slots, but max_replication_slots is {limit}. Hint: raise it, or remove slots",
+            work.permanent.len()
+        ));
+    }
+    surplus
 }
 
 /// The names of the physical slots, and the database of each logical one.
