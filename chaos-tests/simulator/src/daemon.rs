@@ -233,7 +233,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
         Operation::Clone { .. } => (200, 2_000),
         Operation::Rewind { .. } => (100, 900),
         Operation::Target(work) if work.duty.replaces_data() => (20, 300),
-        Operation::StartStandby(_) | Operation::Configure { .. } | Operation::Prove { .. } => (4, 30),
+        Operation::StartStandby(..) | Operation::Configure { .. } | Operation::Prove { .. } => (4, 30),
         Operation::Stop(_) | Operation::Prepare { .. } => (5, 60),
         _ => (1, 8),
     };
@@ -259,7 +259,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
 fn check_begun_in_pause(world: &mut World, n: usize, operation: &Operation) {
     match operation {
         Operation::Stop(Stop::Switchover { .. } | Stop::Demoted) => excuse(world, n),
-        Operation::StartStandby(_) => operator::check_not_paused(world, n, "starts PostgreSQL"),
+        Operation::StartStandby(..) => operator::check_not_paused(world, n, "starts PostgreSQL"),
         Operation::Stop(Stop::Standby { why: None }) => {
             operator::check_not_paused(world, n, "stops a standby")
         }

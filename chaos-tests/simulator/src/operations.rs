@@ -70,7 +70,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         }
         // As if the archive were unreachable: what only this member has must then be reported as a gap.
         Operation::ArchiveRemaining(_) => daemon::finish(world, n, Slot::Main, OperationResult::Succeeded),
-        Operation::StartStandby(wanted) => {
+        Operation::StartStandby(wanted, _) => {
             write_conf(world, n, wanted);
             server::start_postmaster(world, n, None);
             daemon::finish(world, n, Slot::Main, OperationResult::Started { raised: false });

@@ -1,6 +1,7 @@
 //! Names in any encoding, and databases that their owner locks or sets up against every session, have no effect on the cluster.
 
 use crate::health::{await_healthy, await_measured};
+use crate::promotion::session;
 use crate::restore::{await_idle, query_copy};
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::cluster::chown_to_postgres;
@@ -9,7 +10,8 @@ use matriarch_core::cluster::Code;
 use serde_json::json;
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 /// A session of the unprivileged role `tenant` that has run these statements, each by itself.
@@ -145,6 +147,69 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     cluster.nodes[primary].kill_all();
     cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     cluster.sql("CREATE TABLE written ()").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_owner_of_the_daemons_database_prevents_no_change_of_primary() {
+    let mut cluster = generated::cluster(3, "", |file| {
+        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
+        let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
+        parameters["max_standby_streaming_delay"] = json!(-1);
+    })
+    .await;
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let first = cluster.await_converged(STARTUP_S).await;
+    cluster
+        .sql("CREATE ROLE tenant LOGIN PASSWORD 'tenant'; ALTER DATABASE postgres OWNER TO tenant")
+        .await;
+    let read = ["BEGIN; SELECT FROM pg_proc, pg_class WHERE false"];
+
+    // Every login would queue behind this statement.
+    let reader = tenant(&cluster.nodes[first], "postgres", &read).await;
+    let owner = tenant(&cluster.nodes[first], "postgres", &[]).await;
+    let vacuum = tokio::time::timeout(
+        Duration::from_secs(RETURN_S),
+        owner.batch_execute("VACUUM FULL pg_class"),
+    );
+    assert_eq!(
+        vacuum.await.unwrap().unwrap_err().code(),
+        Some(&SqlState::QUERY_CANCELED)
+    );
+    drop(reader);
+
+    // Replay waits for that lock on both standbys, and the database is closed.
+    await_healthy(&cluster, first).await;
+    let mut readers = Vec::new();
+    for standby in cluster.others(first) {
+        readers.push(tenant(&cluster.nodes[standby], "postgres", &read).await);
+    }
+    owner.batch_execute("VACUUM FULL pg_proc").await.unwrap();
+    let close = ["ALTER DATABASE postgres ALLOW_CONNECTIONS false"];
+    tenant(&cluster.nodes[first], "template1", &close).await;
+    cluster.nodes[first].kill_all();
+    let second = cluster.await_primary(FAILOVER_S, |node| node != first).await;
+    cluster.nodes[first].start();
+    await_healthy(&cluster, second).await;
+
+    // The primary is lost while it has the lock, so the standbys hold it until one is promoted.
+    let _holder = session(
+        &cluster.nodes[second],
+        "BEGIN; LOCK pg_class, pg_proc; SELECT pg_switch_wal()",
+    )
+    .await;
+    for standby in cluster.others(second) {
+        let observer = tenant(&cluster.nodes[standby], "template1", &[]).await;
+        let locks =
+            "SELECT FROM pg_locks WHERE relation = 'pg_proc'::regclass AND mode = 'AccessExclusiveLock'";
+        let is_locked = async || !observer.query(locks, &[]).await.unwrap().is_empty();
+        cluster
+            .until("the standby has the lock", RETURN_S, is_locked)
+            .await;
+    }
+    cluster.nodes[second].kill_all();
+    cluster.await_primary(FAILOVER_S, |node| node != second).await;
+    cluster.sql("CREATE DATABASE needs_template1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

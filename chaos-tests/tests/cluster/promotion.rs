@@ -141,6 +141,59 @@ async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_with_an_incomplete_record_streams_from_an_idle_primary() {
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let old = cluster.await_converged(RETURN_S).await;
+    await_quorum(&cluster, old, 2).await;
+    let writer = session(
+        &cluster.nodes[old],
+        "SELECT pg_switch_wal(); SELECT pg_logical_emit_message(true, '', repeat('x', 1))",
+    )
+    .await;
+    for node in cluster.others(old) {
+        cluster.await_streaming(node, RETURN_S).await;
+    }
+    // The standbys get nothing of the record, whose writer fails at its third segment.
+    let server = &cluster.nodes[old].postgres;
+    let current = server
+        .sql("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
+        .await;
+    let number = u128::from_str_radix(&current.unwrap(), 16).unwrap() + 2;
+    let segment = cluster.nodes[old]
+        .data_dir()
+        .join(format!("pg_wal/{number:024X}"));
+    let _ = std::fs::remove_file(&segment);
+    std::fs::create_dir(&segment).unwrap();
+    let senders = "SELECT string_agg(pid::text, ' ') FROM pg_stat_replication \
+        HAVING bool_and(flush_lsn = pg_current_wal_insert_lsn())";
+    let has_all = async || server.sql(senders).await.is_ok_and(|pids| !pids.is_empty());
+    cluster
+        .until("the standbys have all WAL", RETURN_S, has_all)
+        .await;
+    for pid in server.sql(senders).await.unwrap().split(' ') {
+        processes::freeze(pid.parse().unwrap());
+    }
+    processes::freeze(server.postmaster_pid().unwrap());
+    let message = "SELECT pg_logical_emit_message(false, '', repeat('x', 50000000))";
+    writer.batch_execute(message).await.unwrap_err();
+    cluster.nodes[old].kill_all();
+    std::fs::remove_dir(segment).unwrap();
+
+    let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
+    cluster.nodes[old].start();
+    cluster.await_streaming(old, RETURN_S).await;
+    let written = cluster.nodes[new]
+        .postgres
+        .sql("SELECT pg_walfile_name(pg_current_wal_lsn())")
+        .await;
+    let written = u128::from_str_radix(&written.unwrap()[8..], 16).unwrap();
+    assert!(
+        written < number & u128::from(u64::MAX),
+        "the primary has passed the record"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
     let clients = Clients::start(&cluster).await;

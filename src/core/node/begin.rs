@@ -26,7 +26,7 @@ impl Core {
     /// Takes a step.
     pub(super) fn take_step(&mut self, step: Step, observed: &Observation) {
         match step {
-            Step::Begin(Operation::StartStandby(_)) if self.copy.cannot_catch_up() => {
+            Step::Begin(Operation::StartStandby(..)) if self.copy.cannot_catch_up() => {
                 self.data.data = Data::Broken(
                     "PostgreSQL has repeatedly exited while it replayed the WAL archive".to_owned(),
                 );
@@ -87,7 +87,7 @@ impl Core {
             Operation::Restart { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Restart, wanted),
             Operation::Promote { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Promotion, wanted),
             Operation::ArchiveRemaining(_) => {}
-            Operation::StartStandby(wanted) => {
+            Operation::StartStandby(wanted, _) => {
                 self.copy.starts = self.copy.starts.saturating_add(1);
                 self.actions.push(Action::Disarm);
                 self.replication.configured = Some(wanted.clone());

@@ -543,7 +543,7 @@ impl Core {
             Process::Down if self.defers_start(observed) => None,
             Process::Down if self.retries.may(Kind::Start, observed.now) => self
                 .archive_remaining(observed)
-                .or(Some(Operation::StartStandby(wanted))),
+                .or(Some(Operation::StartStandby(wanted, self.end_at_fork(observed)))),
             Process::Up(Some(Role::Replica))
                 if self.replication.is_outdated(&wanted)
                     && self.retries.may(Kind::Configure, observed.now) =>
@@ -651,7 +651,8 @@ impl Core {
     fn start_without_upstream(&self, observed: &Observation) -> Option<Operation> {
         let starts = self.process(observed) == Process::Down && self.retries.may(Kind::Start, observed.now);
         starts.then(|| {
-            Operation::StartStandby(self.configuration(observed, observed.upstream_endpoint().as_ref()))
+            let wanted = self.configuration(observed, observed.upstream_endpoint().as_ref());
+            Operation::StartStandby(wanted, self.end_at_fork(observed))
         })
     }
 

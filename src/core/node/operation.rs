@@ -242,8 +242,8 @@ pub enum Operation {
     },
     /// Archive these of the segments that a stopped former primary has queued.
     ArchiveRemaining(Remaining),
-    /// Start as a standby.
-    StartStandby(DesiredConfig),
+    /// Start as a standby. The position is the end of its WAL, if the agreed history leaves its timeline there.
+    StartStandby(DesiredConfig, Option<WalEnd>),
     /// Write changed settings, such as the primary to stream from, and reload them.
     Configure {
         /// The configuration.
@@ -447,7 +447,7 @@ impl Operation {
             Self::Promote { .. } => Kind::Promote,
             Self::Resume { .. } => Kind::Resume,
             Self::ArchiveRemaining(_) => Kind::Archive,
-            Self::StartStandby(_) => Kind::Start,
+            Self::StartStandby(..) => Kind::Start,
             Self::Configure { .. } => Kind::Configure,
             Self::MaintainPrimary { .. } => Kind::Maintain,
             Self::SyncStandbySlots(_) => Kind::SyncSlots,

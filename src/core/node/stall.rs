@@ -5,7 +5,7 @@
 //! | 2 s | its source has removed the WAL, or may have | the archive | `restore_command.rs` |
 //! | 2 s | its binaries were replaced, and the new ones can start | a restart | here |
 //! | 3 s | its WAL is not part of the agreed history | a rewind | `postmaster.rs` |
-//! | 5 s | the WAL that it received is damaged | a restart | `wal_check.rs` |
+//! | 5 s | the WAL that it received is damaged, or part of an abandoned record | a restart | `wal_check.rs` |
 //! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
 //! | 15 s | | the archive | `restore_command.rs` |
 //! | 30 s | it waits for WAL, and nothing outside this server explains that | a restart | here |

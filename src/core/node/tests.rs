@@ -562,7 +562,7 @@ fn described(operation: &Operation) -> String {
         format!("{}{}", from.unwrap_or_default(), names.unwrap_or_default())
     };
     match operation {
-        Operation::StartStandby(wanted)
+        Operation::StartStandby(wanted, _)
         | Operation::RestartForParameters(wanted)
         | Operation::RestartStandby { wanted, .. } => {
             format!("{}{}", operation.kind(), configured(wanted))

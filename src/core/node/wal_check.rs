@@ -292,12 +292,41 @@ impl Core {
 
     /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
     pub(super) fn fetch_wal_again(&self, observed: &Observation) -> Option<Operation> {
-        let is_due = self.cannot_replay(observed)
-            && self.wal_status(observed).is_none()
-            && !observed.state.pause.is_on();
-        let replayed = observed.probe()?.replayed.filter(|_| is_due)?;
-        let why = format!("the WAL that it received after {replayed} is damaged and will be fetched again");
+        if self.wal_status(observed).is_some() || observed.state.pause.is_on() {
+            return None;
+        }
+        let replayed = observed.probe()?.replayed?;
+        let why = if self.cannot_replay(observed) {
+            format!("the WAL that it received after {replayed} is damaged and will be fetched again")
+        } else if self.awaits_abandoned_record(observed) {
+            format!(
+                "it waits for the rest of the WAL record at {replayed}, which the primary's timeline lacks"
+            )
+        } else {
+            return None;
+        };
         Some(Operation::Stop(Stop::Standby { why: Some(why) }))
+    }
+
+    /// The end of this copy's last whole record, if the cluster's history leaves its timeline there.
+    pub(super) fn end_at_fork(&self, observed: &Observation) -> Option<WalEnd> {
+        let end = self.wal_end(observed)?;
+        let forks = self.cluster_history(observed).forks;
+        let is_left = |fork: &Fork| fork.parent == end.timeline && fork.switch == end.lsn;
+        forks.iter().any(is_left).then_some(end)
+    }
+
+    /// Whether it has replayed up to a fork, and is stalled because an incomplete record reaches from there beyond the primary's WAL.
+    fn awaits_abandoned_record(&self, observed: &Observation) -> bool {
+        let (Some(probe), Some((written, _))) = (observed.probe(), observed.primary_position(observed.now))
+        else {
+            return false;
+        };
+        self.is_stalled(observed)
+            && probe.received > Some(written)
+            && self
+                .end_at_fork(observed)
+                .is_some_and(|end| Some(end.lsn) == probe.replayed)
     }
 
     /// What tells the WAL that only this copy has from the cluster's.

@@ -182,7 +182,12 @@ async fn perform(
             ops.postgres.wal().archive_remaining(Some(only)).await;
             OperationResult::Succeeded
         }
-        Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await?,
+        Operation::StartStandby(wanted, fork) => {
+            if let Some(fork) = fork {
+                ops.postgres.wal().erase_abandoned_record(fork).await?;
+            }
+            follow::start(&ops, &wanted).await?
+        }
         Operation::Configure { wanted, answers } => {
             to_result(follow::configure(&ops, &wanted, answers).await)
         }

@@ -10,6 +10,7 @@ use matriarch_base::task::OwnedTask;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -41,6 +42,8 @@ pub struct Connections {
     ahead: Mutex<Option<(String, Arc<Connection>)>>,
     /// `None` unless all statements share a connection for each database.
     pub(super) reused: Option<Mutex<Reused>>,
+    /// Whether the usual database was locked or closed when it was last examined.
+    pub(super) is_obstructed: AtomicBool,
 }
 
 impl Connections {
@@ -52,6 +55,7 @@ impl Connections {
             idle: Mutex::default(),
             ahead: Mutex::default(),
             reused: None,
+            is_obstructed: AtomicBool::new(false),
         }
     }
 
@@ -91,15 +95,19 @@ impl Connections {
     ) -> Result<Vec<Row>, PostgresError> {
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let work = async {
-            let mut kept = idle().take();
+            let mut kept = idle().take().filter(|connection| self.is_usable(connection));
             loop {
                 let (connection, is_new, is_shared) = match kept.take() {
                     Some(connection) => (connection, false, false),
                     None => self.connect().await.map(|new| (new.client, true, new.is_spare))?,
                 };
-                match connection.query(sql, parameters).await {
+                let query = connection.query(sql, parameters);
+                let Some(answer) = Box::pin(self.unless_obstructed(&connection, query)).await else {
+                    continue;
+                };
+                match answer {
                     Ok(rows) => {
-                        *idle() = Some(connection).filter(|_| !is_shared);
+                        *idle() = Some(connection).filter(|it| !is_shared && !it.is_detour);
                         return Ok(rows);
                     }
                     // The server may have closed the kept connection unnoticed.
@@ -144,7 +152,7 @@ impl Connections {
             )
         };
         let known = reused().and_then(|all| all.get(database).cloned());
-        if let Some(known) = known.filter(|known| !known.is_closed()) {
+        if let Some(known) = known.filter(|known| !known.is_closed() && !known.is_detour) {
             return Ok(known);
         }
         let new = match open().await {
@@ -193,7 +201,7 @@ impl Connections {
 
     /// Connects to the usual database over this route.
     pub(super) async fn connect_over(&self, route: &Route) -> Result<Connection, ConnectError> {
-        let connect = || Box::pin(route.connect(&self.data_dir, route.database.as_bytes(), Encoding::Bytes));
+        let connect = || Box::pin(self.log_in_or_detour(route));
         let first = connect().await;
         let lacks_memory = matches!(&first, Err(failure) if failure.code == Some(SqlState::OUT_OF_MEMORY));
         if lacks_memory && Box::pin(self.free_lock_table()).await {
@@ -255,6 +263,8 @@ pub(crate) async fn query(
 /// A client and the task that serves its connection; closed when dropped.
 pub struct Connection {
     client: Client,
+    /// It is to `template1` instead of the usual database, and must not be kept.
+    pub(super) is_detour: bool,
     _task: OwnedTask,
 }
 
@@ -264,6 +274,7 @@ impl Connection {
         let task = tokio::spawn(async move { drop(connection.await) });
         Self {
             client,
+            is_detour: false,
             _task: task.into(),
         }
     }

@@ -9,6 +9,7 @@ pub(super) mod identity;
 mod lock_table;
 mod login_test;
 pub(super) mod measure;
+mod own_database;
 mod planned_stop;
 pub(super) mod probe;
 pub(super) mod proof;

@@ -70,7 +70,7 @@ impl Session {
             let names = read_names(&live).await?;
             // This fills the caches of the backend.
             count_flushed(&live, &[], Lsn::default()).await?;
-            *self.connections.ahead() = Some((names, live));
+            *self.connections.ahead() = Some((names, live)).filter(|(_, live)| !live.is_detour);
             Ok(())
         };
         with_timeout("connecting to the server", QUERY_TIMEOUT, work).await

@@ -78,8 +78,15 @@ impl Session {
     pub async fn probe_within(&self, timeout: Duration) -> Result<Probe, PostgresError> {
         let work = async {
             let mut kept = self.borrow().await;
-            let mut live = self.take(&mut kept).await?;
-            let answer = live.probe().await;
+            let (live, answer) = loop {
+                let mut live = self.take(&mut kept).await?;
+                let client = live.client.clone();
+                if let Some(answer) =
+                    Box::pin(self.connections.unless_obstructed(&client, live.probe())).await
+                {
+                    break (live, answer);
+                }
+            };
             // Recovery may end during the query, just when clients would have to wait for a new connection.
             let is_race =
                 |why: &tokio_postgres::Error| why.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE);
@@ -252,7 +259,10 @@ impl Session {
         let work = async {
             let mut kept = self.borrow().await;
             // The server may have closed the kept connection unnoticed; then a new one is used.
-            if let Some(live) = kept.take().filter(|live| !live.client.is_closed()) {
+            if let Some(live) = kept
+                .take()
+                .filter(|live| self.connections.is_usable(&live.client))
+            {
                 match live.client.batch_execute(sql).await {
                     Err(why) if why.is_closed() => {}
                     answer => {
@@ -281,7 +291,7 @@ impl Session {
     /// or whose user was cancelled, is dropped.
     async fn take(&self, kept: &mut Option<OpenConnection>) -> Result<OpenConnection, PostgresError> {
         match kept.take() {
-            Some(live) if !live.client.is_closed() => Ok(live),
+            Some(live) if self.connections.is_usable(&live.client) => Ok(live),
             _ => self.connections.connect().await,
         }
     }

@@ -93,7 +93,7 @@ impl Connections {
     pub(super) async fn spare_or_new(&self) -> Result<Arc<Connection>, PostgresError> {
         match self
             .with_spares(|spares| spares.long.clone())
-            .filter(|connection| !connection.is_closed())
+            .filter(|connection| self.is_usable(connection))
         {
             Some(spare) => Ok(spare),
             None => Ok(self.connect_for(Purpose::Long).await?.client),
@@ -105,6 +105,7 @@ impl Connections {
     pub async fn renew_spares(&self) {
         loop {
             match with_timeout("logging in", STATEMENT_TIMEOUT, self.log_in()).await {
+                Ok(live) if live.client.is_detour => return,
                 Ok(live) => {
                     if self.with_spares(|spares| spares.add(live.client)) {
                         return;

@@ -1,5 +1,6 @@
 //! The server's WAL: its end, its timelines, damage, and its way into the archive.
 
+mod abandoned;
 pub(super) mod archive_remaining;
 pub(super) mod archiver;
 pub(super) mod damage;
