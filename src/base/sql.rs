@@ -26,6 +26,15 @@ pub const IGNORE_DATABASE_SETTINGS: &str = "SELECT pg_catalog.set_config(name, b
     WHERE EXISTS (SELECT FROM pg_catalog.pg_db_role_setting WHERE setrole = 0) AND source = 'database' AND context = 'user' \
     AND name NOT IN ('synchronous_commit', 'password_encryption', 'lc_monetary')";
 
+/// The database in which Matriarch's sessions work while their own is unusable. Only a superuser can change it. A session there makes
+/// `CREATE DATABASE` wait, so none is kept.
+pub const DETOUR: &str = "template1";
+
+/// Whether a login has failed with this SQLSTATE because its database accepts no connections or does not exist.
+pub fn is_closed_or_missing(code: &str) -> bool {
+    matches!(code, "55000" | "3D000")
+}
+
 /// Makes a session exchange text as it is stored. Shared catalogs and configuration files have no single encoding, so a conversion can
 /// fail on any name, and changes those that a login compares byte by byte.
 pub const NO_CONVERSION: &str = "SET client_encoding = SQL_ASCII";

@@ -446,6 +446,8 @@ impl Driver {
                 .map(|text| Condition::new(Code::ArchiveIncomplete, text)),
         );
         conditions.extend(conflict.map(|text| Condition::new(Code::RaftGroupConflict, text)));
+        let problem = ops.and_then(|ops| ops.session.connections.database_problem());
+        conditions.extend(problem.map(|text| Condition::new(Code::DatabaseUnusable, text)));
         let mut repositories = self.backups.statuses(&parts.config).into_iter();
         let monitoring = Monitoring {
             conditions,

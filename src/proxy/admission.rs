@@ -87,7 +87,7 @@ impl AccessRules {
         let (refusal, valid_ms) = match superuser::check_login(&inputs.0, server).await {
             Ok(()) => (None, LOGIN_CHECK_MS.0),
             Err(Failure::Refused(why)) => (Some(why), LOGIN_CHECK_MS.1),
-            Err(Failure::Network) => (
+            Err(Failure::Network | Failure::NoDatabase) => (
                 lock(&self.logins)
                     .get(server)
                     .and_then(|last| last.refusal.clone()),

@@ -15,7 +15,8 @@ use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use matriarch_base::clock;
 use matriarch_base::sql::{
-    DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights, SCAN_APPLICATION,
+    DETOUR, DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights, SCAN_APPLICATION,
+    is_closed_or_missing,
 };
 use matriarch_base::tls::client::{Verification, client_config};
 use matriarch_core::cluster::{Endpoint, Epoch, Moment};
@@ -61,6 +62,8 @@ const PREPARED_DATABASES: usize = 4;
 const PREPARATION_LIFETIME: Duration = Duration::from_secs(30);
 /// The interval at which a scan asks whether its server has been promoted.
 const PROMOTION_POLL: Duration = Duration::from_millis(5);
+/// How long a connection to [`DETOUR`] is used, ms.
+const DETOUR_MS: u64 = 1_000;
 /// The `application_name` of the other connections.
 pub(super) const APPLICATION: &str = "matriarch proxy";
 
@@ -84,12 +87,25 @@ pub(crate) struct RoleRecord {
 struct Connection {
     client: Arc<Client>,
     role: Statement,
+    /// When it is replaced, if it is to [`DETOUR`].
+    expires_at: Option<Moment>,
 }
 
 impl Connection {
+    fn is_usable(&self) -> bool {
+        !self.client.is_closed() && self.expires_at.is_none_or(|at| clock::now() < at)
+    }
+
     async fn open(asker: &ProxyRole, server: &Endpoint, system: Option<u64>) -> Result<Self, Failure> {
         let connecting = async {
-            let client = connect(asker, server, &asker.database, APPLICATION, system).await?;
+            let (client, expires_at) =
+                match connect(asker, server, &asker.database, APPLICATION, system).await {
+                    Err(Failure::NoDatabase) => {
+                        let client = Box::pin(connect(asker, server, DETOUR, APPLICATION, system)).await?;
+                        (client, Some(clock::now().plus(DETOUR_MS)))
+                    }
+                    usual => (usual?, None),
+                };
             client
                 .batch_execute(&format!("{NO_CONVERSION}; {FOR_LOGINS}"))
                 .await?;
@@ -97,6 +113,7 @@ impl Connection {
             Ok(Self {
                 client: Arc::new(client),
                 role,
+                expires_at,
             })
         };
         tokio::time::timeout(TIMEOUT, connecting)
@@ -249,7 +266,7 @@ impl SuperuserConnections {
         let state = self.state(server);
         let mut state = state.lock().await;
         match &*state {
-            State::Open(connection) if !connection.client.is_closed() => return Some(connection.clone()),
+            State::Open(connection) if connection.is_usable() => return Some(connection.clone()),
             State::Closed(until) | State::Rejected(until) if clock::now() < *until => return None,
             _ => {}
         }
@@ -259,7 +276,9 @@ impl SuperuserConnections {
         *state = match Connection::open(&asker, server, system).await {
             Ok(connection) => State::Open(connection),
             Err(Failure::Refused(_)) => State::Rejected(begun.plus(RETRY_REFUSED_MS)),
-            Err(Failure::Network) => State::Closed(clock::now().plus(clock::now().since(begun))),
+            Err(Failure::Network | Failure::NoDatabase) => {
+                State::Closed(clock::now().plus(clock::now().since(begun)))
+            }
         };
         match &*state {
             State::Open(connection) => Some(connection.clone()),
@@ -363,7 +382,7 @@ async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result
     let client = match tokio::time::timeout(TIMEOUT, connecting).await {
         Ok(Ok(client)) => client,
         Ok(Err(Failure::Refused(_))) => return Err(ScanError::Rejected),
-        Ok(Err(Failure::Network)) | Err(_) => return Err(ScanError::Unreachable),
+        Ok(Err(Failure::Network | Failure::NoDatabase)) | Err(_) => return Err(ScanError::Unreachable),
     };
     let early = if awaits_promotion {
         tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await
@@ -438,6 +457,8 @@ fn stored(text: &str) -> Stored {
 pub enum Failure {
     /// The server refuses the role, or another server answers at its address. Retrying soon is useless.
     Refused(String),
+    /// The database accepts no connections, or does not exist.
+    NoDatabase,
     /// The server may answer soon.
     Network,
 }
@@ -459,6 +480,7 @@ impl From<tokio_postgres::Error> for Failure {
         ) {
             // `invalid_authorization_specification`: rejected by pg_hba.conf, or a wrong password.
             (Some(error), _) if error.code().code().starts_with("28") => Self::refused(error.message()),
+            (Some(error), _) if is_closed_or_missing(error.code().code()) => Self::NoDatabase,
             // The role may not set the session's parameters.
             (Some(error), _) if *error.code() == SqlState::INSUFFICIENT_PRIVILEGE => {
                 Self::refused("the role is not a superuser")
@@ -567,7 +589,7 @@ async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -
     // pg_hba.conf often rejects one kind of encryption, which must not hide why the other failed.
     let reasons = failures.into_iter().map(|failure| match failure {
         Failure::Refused(why) => Ok(why),
-        Failure::Network => Err(Failure::Network),
+        other => Err(other),
     });
     let mut reasons = reasons.collect::<Result<Vec<_>, _>>()?;
     reasons.dedup();

@@ -26,6 +26,16 @@ async fn tenant(node: &Node, database: &str, statements: &[&str]) -> Client {
     client
 }
 
+/// The locks of a session outlast the statement that has failed for lack of room.
+async fn fill_lock_table(node: &Node) -> Client {
+    let hog = tenant(node, "postgres", &[]).await;
+    let fill = "SELECT count(pg_advisory_lock(key)) FROM generate_series(2, 1000000) key";
+    for _ in 0..2 {
+        hog.batch_execute(fill).await.unwrap_err();
+    }
+    hog
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     let has_backups = plain::has_pgbackrest();
@@ -129,17 +139,19 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         node.command("backup verify").await;
     }
 
-    // The locks of a session outlast the statement that has failed for lack of room.
     for member in &cluster.nodes {
-        let hog = tenant(member, "postgres", &[]).await;
-        let fill = "SELECT count(pg_advisory_lock(key)) FROM generate_series(2, 1000000) key";
-        for _ in 0..2 {
-            hog.batch_execute(fill).await.unwrap_err();
-        }
+        let hog = fill_lock_table(member).await;
         cluster
             .until("the session is terminated", RETURN_S, async || hog.is_closed())
             .await;
     }
+    // A daemon that starts has no session in which to look for it.
+    cluster.nodes[standby].kill_daemon();
+    let hog = fill_lock_table(&cluster.nodes[standby]).await;
+    cluster.nodes[standby].start();
+    cluster
+        .until("the session is terminated", RETURN_S, async || hog.is_closed())
+        .await;
     await_healthy(&cluster, standby).await;
 
     let timeline = cluster.patroni_field(primary, "/timeline").await;
@@ -151,7 +163,7 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_owner_of_the_daemons_database_prevents_no_change_of_primary() {
-    let mut cluster = generated::cluster(3, "", |file| {
+    let mut cluster = generated::cluster(3, "--proxy", |file| {
         let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
         rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
         let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
@@ -208,8 +220,62 @@ async fn the_owner_of_the_daemons_database_prevents_no_change_of_primary() {
             .await;
     }
     cluster.nodes[second].kill_all();
-    cluster.await_primary(FAILOVER_S, |node| node != second).await;
-    cluster.sql("CREATE DATABASE needs_template1").await;
+    let third = cluster.await_primary(FAILOVER_S, |node| node != second).await;
+    cluster.sql("CREATE DATABASE app").await;
+
+    // The owner can rename it whenever the daemon has no session there.
+    cluster
+        .sql("UPDATE pg_database SET datname = 'renamed' WHERE datname = 'postgres'")
+        .await;
+    let node = &cluster.nodes[third];
+    node.kill_proxy();
+    let is_reported = async || {
+        let conditions = node.rest.conditions().await.unwrap_or_default();
+        conditions
+            .iter()
+            .any(|it| it.code == Code::DatabaseUnusable && it.message.contains("does not exist"))
+    };
+    cluster
+        .until("the missing database is reported", RETURN_S, is_reported)
+        .await;
+    let mut client = tokio_postgres::Config::new();
+    client
+        .host(node.rest_addr().0.to_string())
+        .port(5000)
+        .user("tenant")
+        .password("tenant")
+        .dbname("app");
+    cluster
+        .until("the proxy admits clients", RETURN_S, async || {
+            client.connect(NoTls).await.is_ok()
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_owner_of_the_daemons_database_does_not_change_a_restore() {
+    if !plain::has_pgbackrest() {
+        return;
+    }
+    let mut cluster = generated::cluster(3, "--backup {repository}", |_| {}).await;
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_converged(STARTUP_S).await;
+    cluster.await_first_backup().await;
+    let mut config = cluster.nodes[primary].postgres.client_config();
+    let (other, connection) = config.dbname("template1").connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let close = "BEGIN; ALTER DATABASE postgres SET password_encryption = md5; ALTER DATABASE postgres ALLOW_CONNECTIONS false; COMMIT; \
+        BEGIN; ALTER DATABASE postgres CONNECTION LIMIT 50; SELECT pg_create_restore_point('closed'); \
+        ALTER DATABASE postgres ALLOW_CONNECTIONS true; COMMIT";
+    other.batch_execute(close).await.unwrap();
+    drop(other);
+    await_idle(&cluster, primary).await;
+    cluster.nodes[primary]
+        .command("restore --to closed --force")
+        .await;
+    cluster.await_converged(RETURN_S).await;
+    let md5 = cluster.sql("SELECT count(*) FROM pg_authid WHERE rolpassword LIKE 'md5%'");
+    assert_eq!(md5.await, "0");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

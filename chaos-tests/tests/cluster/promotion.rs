@@ -194,6 +194,33 @@ async fn a_former_primary_with_an_incomplete_record_streams_from_an_idle_primary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_with_many_subtransactions_does_not_keep_all_standbys_from_opening() {
+    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let node = &cluster.nodes[primary];
+    cluster.sql("CREATE TABLE t (n int)").await;
+    let reader = session(node, "BEGIN; SELECT FROM t").await;
+    let savepoints = "SAVEPOINT s; INSERT INTO t VALUES (1); ".repeat(70);
+    let writer = session(node, &format!("BEGIN; {savepoints} CHECKPOINT")).await;
+    for standby in cluster.others(primary) {
+        cluster.await_streaming(standby, RETURN_S).await;
+        cluster.nodes[standby].postgres.sql("CHECKPOINT").await.unwrap();
+    }
+    for standby in cluster.others(primary) {
+        cluster.nodes[standby].kill_all();
+        cluster.nodes[standby].start();
+        let is_starting =
+            async || cluster.nodes[standby].rest.patroni("/state").await.as_deref() == Some("starting");
+        cluster.until("the standby starts", RETURN_S, is_starting).await;
+    }
+    cluster
+        .until("the writer is terminated", RETURN_S, async || writer.is_closed())
+        .await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    reader.batch_execute("COMMIT").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
     let clients = Clients::start(&cluster).await;

@@ -87,7 +87,7 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
     for (name, outcome) in or_warn(findings, "its own login", attempts)? {
         match outcome {
             Ok(()) => {}
-            Err(LoginFailure::Network) => findings.warnings.push(format!(
+            Err(LoginFailure::Network | LoginFailure::NoDatabase) => findings.warnings.push(format!(
                 "proxy: could not check its own login on {name}: the server did not accept a connection"
             )),
             Err(LoginFailure::Refused(why)) => findings.errors.push(format!(

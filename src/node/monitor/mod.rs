@@ -6,6 +6,7 @@ mod installation;
 mod logins;
 mod resources;
 mod side_dirs;
+mod subtransactions;
 mod suspended;
 mod vip;
 
@@ -39,6 +40,7 @@ pub(super) struct Monitor {
     side_dirs: Periodic<side_dirs::SideDirs>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
+    unopened: Periodic<subtransactions::UnopenedStandbys>,
     combined: Option<Arc<Measurements>>,
 }
 
@@ -52,6 +54,7 @@ impl Monitor {
             side_dirs: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
+            unopened: Periodic::start(runtime, Default::default()),
             combined: None,
         }
     }
@@ -71,6 +74,7 @@ impl Monitor {
             self.installation.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
+            self.unopened.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
         ];
         if changed.contains(&true) {
@@ -96,6 +100,7 @@ impl Monitor {
             self.side_dirs.error(),
             self.suspended.error(),
             self.vip.error(),
+            self.unopened.error(),
         ];
         Some(Measurements {
             error: measured
@@ -135,6 +140,8 @@ struct Input {
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
+    /// See [`subtransactions::unopened`].
+    unopened: Vec<MemberName>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
     /// Set while another member has the virtual IP.
@@ -165,6 +172,7 @@ impl Input {
             .clone()
             .find(|aged| Some(aged.report.member()) == state.primacy.holder());
         let archiving = primary.and_then(|aged| aged.report.monitoring.archiving());
+        let unopened = subtransactions::unopened(others.clone().map(|aged| &aged.report));
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
             let is_source =
@@ -198,6 +206,7 @@ impl Input {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
+            unopened,
             vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),
             behind_upstream: probe

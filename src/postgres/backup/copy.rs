@@ -12,6 +12,7 @@ use crate::server::log_line::{LAST_COMMIT, LogLine};
 use crate::sql::session::{error_message, refused};
 use crate::sql::values;
 use crate::{InstanceKind, PostgresError, files, stall};
+use matriarch_base::sql::DETOUR;
 use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestorePlan, RestoredCopy, Revision,
     permanent, transient,
@@ -356,10 +357,7 @@ impl BackupCopy {
     }
 
     async fn disable_subscriptions(&self) -> Result<(), PostgresError> {
-        let live = self
-            .server
-            .connect(&self.repository.postgres.setup().database)
-            .await?;
+        let live = self.server.connect(DETOUR).await?;
         let what = "disable the subscriptions of the copy";
         let disabled = live.query(DISABLE_SUBSCRIPTIONS, &[]).await;
         for name in values::texts(what, &disabled.map_err(refused(what))?)? {
@@ -372,9 +370,19 @@ impl BackupCopy {
     }
 
     async fn set_passwords(&self) -> Result<(), PostgresError> {
+        const IS_CLOSED: &str =
+            "SELECT EXISTS (SELECT FROM pg_database WHERE datname = $1::text::name AND NOT datallowconn)";
         let postgres = &self.repository.postgres;
+        let database = &postgres.setup().database;
+        let detour = self.server.connect(DETOUR).await?;
+        if detour
+            .value("reopen the database", IS_CLOSED, &[database])
+            .await?
+        {
+            detour.reopen(database).await?;
+        }
         postgres
-            .create_roles_on(&self.server.connect(&postgres.setup().database).await?, true)
+            .create_roles_on(&self.server.connect(database).await?, true)
             .await
     }
 
@@ -429,10 +437,7 @@ impl BackupCopy {
     /// Nothing can commit them any more, and their locks would block readers. One in a closed database stays, as in any recovery.
     async fn roll_back_prepared(&self) -> Result<(), PostgresError> {
         const WHAT: &str = "roll back the prepared transactions of the copy";
-        let first = self
-            .server
-            .connect(&self.repository.postgres.setup().database)
-            .await?;
+        let first = self.server.connect(DETOUR).await?;
         let list = "SELECT textsend(database), textsend(gid), datallowconn FROM pg_prepared_xacts JOIN pg_database ON datname = database";
         let rows = first.query(list, &[]).await.map_err(refused(WHAT))?;
         let prepared: Vec<(Vec<u8>, Vec<u8>, bool)> = values::each(WHAT, &rows, |row| {
@@ -458,10 +463,7 @@ impl BackupCopy {
     /// Checks the tables and B-tree indexes of every database with amcheck. It changes the copy, which is then only fit to be removed.
     pub async fn check(&self) -> Result<(), Failure> {
         let list = async {
-            let first = self
-                .server
-                .connect(&self.repository.postgres.setup().database)
-                .await?;
+            let first = self.server.connect(DETOUR).await?;
             // A prepared transaction may have locked a row.
             let open = "UPDATE pg_database SET datallowconn = true \
                 WHERE oid IN (SELECT oid FROM pg_database WHERE NOT datallowconn FOR UPDATE SKIP LOCKED)";

@@ -1,5 +1,6 @@
 //! Connections to the local server, each opened over the first route that works.
 
+use super::own_database::Obstruction;
 use super::probe::{self, Loaded};
 use super::routes::{ConnectError, Route, routes};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -10,10 +11,8 @@ use matriarch_base::task::OwnedTask;
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::Duration;
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 use tokio_postgres::{Client, Row, Statement};
 
@@ -42,8 +41,10 @@ pub struct Connections {
     ahead: Mutex<Option<(String, Arc<Connection>)>>,
     /// `None` unless all statements share a connection for each database.
     pub(super) reused: Option<Mutex<Reused>>,
-    /// Whether the usual database was locked or closed when it was last examined.
-    pub(super) is_obstructed: AtomicBool,
+    /// The connection of the last probe.
+    pub(super) probed: Mutex<Weak<Connection>>,
+    /// What kept sessions out of the usual database when it was last examined.
+    pub(super) obstruction: Mutex<Option<Obstruction>>,
 }
 
 impl Connections {
@@ -55,7 +56,8 @@ impl Connections {
             idle: Mutex::default(),
             ahead: Mutex::default(),
             reused: None,
-            is_obstructed: AtomicBool::new(false),
+            probed: Mutex::default(),
+            obstruction: Mutex::default(),
         }
     }
 
@@ -201,13 +203,7 @@ impl Connections {
 
     /// Connects to the usual database over this route.
     pub(super) async fn connect_over(&self, route: &Route) -> Result<Connection, ConnectError> {
-        let connect = || Box::pin(self.log_in_or_detour(route));
-        let first = connect().await;
-        let lacks_memory = matches!(&first, Err(failure) if failure.code == Some(SqlState::OUT_OF_MEMORY));
-        if lacks_memory && Box::pin(self.free_lock_table()).await {
-            return connect().await;
-        }
-        first
+        Box::pin(self.with_free_lock_table(|| Box::pin(self.log_in_or_detour(route)))).await
     }
 
     /// Opens a new connection over the first route that works: pg_hba.conf may reject one route and accept the next, and the

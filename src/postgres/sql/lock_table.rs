@@ -4,14 +4,21 @@
 //! daemon could neither measure nor promote the server, and a standby would exit at the next lock that it replays.
 
 use super::connections::Connection;
+use super::identity;
+use super::routes::ConnectError;
 use crate::Connections;
+use crate::server::processes::children_of_kind;
+use crate::server::title::Kind;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 /// A transaction that fills the table by accident fails, and has released its locks after this time. So has a terminated session.
 const RELEASE: Duration = Duration::from_millis(100);
+const RETRY: Duration = Duration::from_millis(10);
+const MESSAGE: &str = "out of shared memory";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Takes a lock in that table.
@@ -24,16 +31,74 @@ const LARGEST_HOLDER: &str = "SELECT pid, count(*) FROM pg_catalog.pg_lock_statu
 /// Whether a statement has failed because the table is full. A lack of private memory has the same SQLSTATE.
 pub(super) fn is_full(why: &tokio_postgres::Error) -> bool {
     why.as_db_error()
-        .is_some_and(|why| *why.code() == SqlState::OUT_OF_MEMORY && why.message() == "out of shared memory")
+        .is_some_and(|why| *why.code() == SqlState::OUT_OF_MEMORY && why.message() == MESSAGE)
 }
 
 impl Connections {
     /// Terminates the client with the most locks if the table stays full. Returns whether there may be room now.
     pub(super) async fn free_lock_table(&self) -> bool {
-        let Some(spare) = self.any_spare() else {
-            return false;
-        };
-        matches!(tokio::time::timeout(TIMEOUT, free(&spare)).await, Ok(Ok(true)))
+        match self.any_open() {
+            Some(open) => matches!(tokio::time::timeout(TIMEOUT, free(&open)).await, Ok(Ok(true))),
+            None => false,
+        }
+    }
+
+    /// Logs in, after freeing the table if it is full. Without a session, nothing tells the clients apart, so all are terminated: the
+    /// server would otherwise be replaced, which ends them too.
+    pub(super) async fn with_free_lock_table<F: Future<Output = Result<Connection, ConnectError>>>(
+        &self,
+        log_in: impl Fn() -> F,
+    ) -> Result<Connection, ConnectError> {
+        let is_refused = |answer: &Result<Connection, ConnectError>| matches!(answer, Err(failure) if failure.code == Some(SqlState::OUT_OF_MEMORY) && failure.why.starts_with(MESSAGE));
+        let first = log_in().await;
+        if !is_refused(&first) {
+            return first;
+        }
+        if self.any_open().is_some() {
+            return if Box::pin(self.free_lock_table()).await {
+                log_in().await
+            } else {
+                first
+            };
+        }
+        tokio::time::sleep(RELEASE).await;
+        let second = log_in().await;
+        if !is_refused(&second) || self.any_open().is_some() {
+            return second;
+        }
+        let postmaster = identity::postmaster(&self.data_dir).await;
+        let sessions = postmaster
+            .map(|pid| children_of_kind(pid, Kind::Session))
+            .unwrap_or_default();
+        let ended = sessions
+            .into_keys()
+            .filter(|pid| kill(Pid::from_raw(*pid), Signal::SIGTERM).is_ok())
+            .count();
+        if ended == 0 {
+            return second;
+        }
+        tracing::warn!(
+            "terminated all {ended} client sessions: the shared lock table is full, and the daemon has no session to find out why"
+        );
+        // The same client may be about to fill it again.
+        for _ in 0..RELEASE.as_millis() / RETRY.as_millis() {
+            tokio::time::sleep(RETRY).await;
+            let next = log_in().await;
+            if !is_refused(&next) {
+                return next;
+            }
+        }
+        second
+    }
+
+    /// A spare connection that is open, or else that of the probes.
+    fn any_open(&self) -> Option<Arc<Connection>> {
+        let probed = self
+            .probed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .upgrade();
+        self.any_spare().or(probed.filter(|it| !it.is_closed()))
     }
 }
 

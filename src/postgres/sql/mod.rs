@@ -19,6 +19,7 @@ pub(super) mod routes;
 pub(super) mod session;
 pub(super) mod spare_connections;
 pub(super) mod startup;
+mod subtransactions;
 pub(super) mod values;
 
 /// Whether a row of `pg_stat_activity` is a session of the daemon or a proxy. Any role can take their names. It reads no shared catalog,

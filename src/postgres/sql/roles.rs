@@ -71,6 +71,11 @@ impl Postgres {
     }
 }
 
+/// Whether the server hashes passwords with MD5, whatever the owner of the session's database has set.
+const USES_MD5: &str = "SELECT lower(CASE source WHEN 'database' THEN coalesce((SELECT file.setting FROM pg_file_settings file \
+    WHERE lower(file.name COLLATE \"C\") = found.name AND error IS NULL ORDER BY seqno DESC LIMIT 1), boot_val) ELSE setting END COLLATE \"C\") <> 'scram-sha-256' \
+    FROM pg_settings found WHERE name = 'password_encryption'";
+
 async fn ensure(
     client: &Connection,
     login: &Login,
@@ -87,7 +92,6 @@ async fn ensure(
     let role = escape_identifier(&login.username);
     let password = match &login.password {
         Some(password) => {
-            const USES_MD5: &str = "SELECT pg_catalog.current_setting('password_encryption') = 'md5'";
             let verifier = if client.value(what, USES_MD5, &[]).await? {
                 md5(password.as_bytes(), &login.username)
             } else {

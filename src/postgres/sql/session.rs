@@ -81,6 +81,11 @@ impl Session {
             let (live, answer) = loop {
                 let mut live = self.take(&mut kept).await?;
                 let client = live.client.clone();
+                *self
+                    .connections
+                    .probed
+                    .lock()
+                    .unwrap_or_else(std::sync::PoisonError::into_inner) = Arc::downgrade(&client);
                 if let Some(answer) =
                     Box::pin(self.connections.unless_obstructed(&client, live.probe())).await
                 {
