@@ -336,6 +336,8 @@ bootstrap:
     primary_hang_timeout: 10
     # Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
     primary_hang_cooldown: 10min
+    # How long a standby that neither streams nor reaches a majority of the voters still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves data of any age.
+    standby_isolation_timeout: 10
     # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20
     # How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention.
@@ -366,10 +368,10 @@ bootstrap:
     maximum_lag_on_syncnode: -1
     # How long an unresponsive synchronous standby may block commits. Seconds.
     synchronous_standby_timeout: 1
-    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. This delay does not apply to a crash or to refused connections.
-    fence_after: 500ms
-    # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired.
-    stale_reads: allow
+    # In a synchronous mode, how long the primary may be unreachable before it is replaced without waiting for its lease to expire; 0 means waiting. No acknowledged commit is lost either way. The price is that the former primary can answer reads with old data, and return 200 on /primary, until its lease has expired, and that a network outage of this length causes a failover. Must be at least twice report_interval. Nothing waits after a crash or if connections are refused.
+    fence_after: 0
+    # Not needed: wait has the effect of fence_after: 0, which is the default, and allow has none.
+    #stale_reads: wait
     postgresql:
       # Whether a former primary rejoins with pg_rewind, where possible, instead of a new base backup.
       use_pg_rewind: false

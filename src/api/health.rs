@@ -53,7 +53,6 @@ pub fn readiness(query: &Query, facts: &Facts, now: Moment) -> StatusCode {
     let Some(postgres) = facts.report.postgres.as_ref() else {
         return status(false);
     };
-    let known = facts.is_fresh(now) || facts.latest_end.is_some();
     let at = if query.get("mode") == Some("write") {
         postgres.received
     } else {
@@ -65,7 +64,7 @@ pub fn readiness(query: &Query, facts: &Facts, now: Moment) -> StatusCode {
     let within_limit = !probe.is_behind(at.map(|lsn| lsn.0), limit);
     let streams = postgres.is_streaming();
     let works = probe.is_running() && !facts.report.sheds_readers(&facts.members);
-    status(works && postgres.role == Role::Replica && streams && known && within_limit)
+    status(works && postgres.role == Role::Replica && streams && within_limit)
 }
 
 fn status(ok: bool) -> StatusCode {
@@ -131,14 +130,16 @@ impl Probe<'_> {
         }
     }
 
-    /// Whether position `at` is more than `limit` bytes behind the primary; false if the primary's position is unknown.
+    /// Whether position `at` may be more than `limit` bytes behind the primary.
     fn is_behind(&self, at: Option<u64>, limit: i64) -> bool {
         let primary = self
             .view()
             .primary_location()
             .max(self.facts.latest_end)
             .map_or(0, |lsn| lsn.0);
-        primary > 0 && i128::from(primary) > i128::from(at.unwrap_or(0)) + i128::from(limit)
+        primary == 0
+            || !self.facts.knows_lag(self.now)
+            || i128::from(primary) > i128::from(at.unwrap_or(0)) + i128::from(limit)
     }
 
     fn is_in_family(&self, path: &str) -> bool {

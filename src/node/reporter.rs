@@ -10,6 +10,7 @@ use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{
     Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings,
 };
+use matriarch_core::decide::lease::STOP_MARGIN_MS;
 use matriarch_core::node::LeaderAnswer;
 use matriarch_raft::Group;
 use matriarch_watch::{Awaited, Latest};
@@ -25,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A response that takes longer on a local network has probably waited for a TCP retransmission, which takes 200 ms.
 const LATE: Duration = Duration::from_millis(180);
+/// In this time before a primary would stop for lack of a lease, it reports four times as often, ms.
+const URGENT_MS: u64 = 800;
 /// Largest number of unanswered reports to one voter on a local network.
 const UNANSWERED: usize = 3;
 
@@ -98,7 +101,9 @@ impl Reporter {
             }
             let interval = Duration::from_millis(self.settings.latest().report_interval_ms);
             due = Some(now.plus(self.settings.latest().report_interval_ms));
-            let next = tokio::time::sleep(interval);
+            let left_ms = self.held_lease.observe().until.since(now);
+            let is_urgent = !own && (STOP_MARGIN_MS..STOP_MARGIN_MS + URGENT_MS).contains(&left_ms);
+            let next = tokio::time::sleep(if is_urgent { interval / 4 } else { interval });
             tokio::pin!(next);
             let in_flight = (4 * self.group.longest_round_trip()).div_duration_f32(interval) as usize;
             let full = asked.len() >= UNANSWERED + in_flight;

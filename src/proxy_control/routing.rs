@@ -167,6 +167,10 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
         .and_then(|(holder, _)| info(holder));
     let next = next(state).filter(|next| rw.is_none_or(|primary| primary.name != **next));
     let position = held.and_then(|(_, epoch)| position(facts, epoch));
+    let is_outdated = facts
+        .settings
+        .is_isolated_after(facts.loop_at.since(facts.members_at));
+    let knows_lag = max_lag.is_none() || facts.knows_lag(facts.loop_at);
     let fit = |aged: &&AgedReport| {
         let name = aged.report.member();
         let tagged = state
@@ -183,6 +187,8 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
             && !diverged
             && !is_impaired
             && aged.age_ms < SILENT_MS
+            && (!is_outdated || *name == facts.me)
+            && knows_lag
             && is_near(&aged.report, position, max_lag)
     };
     let named = |aged: &AgedReport| endpoint(aged.report.member());
@@ -407,6 +413,19 @@ mod tests {
             ..gate(None, NOW)
         };
         assert!(routes(&facts, Some(&other), None).rw.is_some());
+    }
+
+    #[test]
+    fn without_a_majority_only_the_local_standby_gets_readers_and_only_while_it_streams() {
+        let mut facts = facts_of_node1();
+        let readers = |facts: &Facts, max_lag| routes(facts, None, max_lag).ro.len();
+        facts.loop_at = NOW.plus(5_000);
+        assert_eq!((readers(&facts, None), readers(&facts, Some(1 << 30))), (2, 0));
+        facts.loop_at = NOW.plus(10_000);
+        assert_eq!(readers(&facts, None), 1);
+        let own = &mut Arc::make_mut(&mut facts.members)[1].report;
+        own.postgres.as_mut().unwrap().is_isolated = true;
+        assert_eq!(readers(&facts, None), 0);
     }
 
     #[test]

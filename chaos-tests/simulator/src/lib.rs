@@ -178,7 +178,9 @@ fn simulate(
         || scenario == Scenario::ReadersAndDie
         || scenario == Scenario::DomainMix && rng.chance(30);
     let for_ever = (plain && !strict && rng.chance(25)).then(|| (rng.below(3), rng.below(3)));
-    let fence_after = if plain && rng.chance(20) { 0 } else { 500 };
+    // The early fence leaves the other protections less time to hide a missing one.
+    let is_early = !(plain && rng.chance(20)) && (against != Mutation::No || seed % 2 == 1);
+    let fence_after = if is_early { 500 } else { 0 };
     let start_s = if scenario == Scenario::TailLost || rng.chance(50) {
         3
     } else {

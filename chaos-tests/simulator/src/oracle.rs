@@ -155,6 +155,21 @@ pub fn writable(world: &mut World, n: usize, epoch: Epoch) {
         ));
     }
     check_alone(world, n, epoch);
+    check_no_stale_reads(world, n, epoch);
+}
+
+/// P1: unless `fence_after` is set, no former primary answers reads. Nothing limits a machine that is stalled.
+fn check_no_stale_reads(world: &mut World, n: usize, epoch: Epoch) {
+    let answers =
+        |m: &usize| *m != n && world.nodes[*m].pg.proc == Proc::Primary && !world.oracle.was_stalled[*m];
+    let is_excused = world.oracle.paused || super::settings_of(&world.agreed().config).fence_after_ms > 0;
+    if let Some(other) = (0..world.nodes.len()).find(answers)
+        && !is_excused
+    {
+        world.break_promise(format!(
+            "P1: {n} accepts writes in epoch {epoch} while {other} still answers reads"
+        ));
+    }
 }
 
 fn check_alone(world: &mut World, n: usize, epoch: Epoch) {

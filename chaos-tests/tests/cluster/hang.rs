@@ -101,6 +101,29 @@ async fn a_primary_that_answers_again_in_time_stays() {
     clients.verify(&cluster).await.0.assert_nothing_lost();
 }
 
+/// A guard may be silent for a quarter of the lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_stays_if_its_daemon_resumes_before_its_guard() {
+    let options = Options {
+        ttl: 16.0,
+        ..Options::default()
+    };
+    let cluster = TestCluster::start(3, options).await;
+    let (primary, _) = cluster.await_separate_raft_leader(RETURN_S).await;
+    let node = &cluster.nodes[primary];
+    let (postmaster, guard) = (node.postgres.postmaster_pid(), node.guard_pid().unwrap());
+    let pause = |ms| tokio::time::sleep(Duration::from_millis(ms));
+    processes::freeze(guard);
+    pause(400).await;
+    node.freeze_daemon();
+    pause(4_000).await;
+    node.thaw_daemon();
+    pause(400).await;
+    processes::thaw(guard);
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+    assert_eq!(node.postgres.postmaster_pid(), postmaster);
+}
+
 /// Startup is not a hang: crash recovery may continue as long as it makes progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {

@@ -22,6 +22,8 @@ use std::time::Duration;
 const FAILOVER_S: u64 = 60;
 /// All nodes must recover within this time.
 const HEALTH_S: u64 = 120;
+/// Less than PostgreSQL takes to notice that a stream is dead.
+const SHED_S: u64 = 45;
 const TTL_MS: u64 = 2_000;
 /// A busy machine may be unresponsive for long enough to cause a failover.
 const ATTEMPTS: usize = 3;
@@ -135,12 +137,10 @@ fn a_partitioned_primary_stops_accepting_writes_before_another_starts() {
 }
 
 #[test]
-fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced() {
-    // The lease must outlast the failover, which does not otherwise wait for it.
+fn the_former_primary_has_stopped_before_the_next_accepts_writes() {
     let options = Options {
-        ttl: 10.0,
-        dcs: vec!["stale_reads: wait".to_owned(), "fence_after: 2500ms".to_owned()],
-        ..Options::synchronous("quorum")
+        synchronous_mode: Some("quorum"),
+        ..Options::default()
     };
     in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {
         testbed.start().await.unwrap();
@@ -150,16 +150,50 @@ fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced()
         let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
         let directions: Vec<_> = standbys.iter().flat_map(links).collect();
         testbed.network.cut("primary", &directions).unwrap();
-        let is_announced = async |standby: usize| cluster.nodes[standbys[standby]].rest.is_primary().await;
+        let is_promoted = async |standby: usize| {
+            let server = &cluster.nodes[standbys[standby]].postgres;
+            server.sql("SELECT pg_is_in_recovery()::text").await.as_deref() == Ok("false")
+        };
         cluster
             .until("another primary", FAILOVER_S, async || {
-                is_announced(0).await || is_announced(1).await
+                is_promoted(0).await || is_promoted(1).await
             })
             .await;
         let former = &cluster.nodes[primary];
         let in_recovery = former.postgres.sql("SELECT pg_is_in_recovery()::text").await;
         assert_ne!(in_recovery.as_deref(), Ok("false"));
         assert!(!former.rest.is_primary().await);
+    });
+}
+
+#[test]
+fn an_isolated_standby_takes_no_readers() {
+    let options = Options::long_lease().with("standby_isolation_timeout: 6");
+    in_testbed(options, "isolated-standby", Some(Tool::Nft), async |testbed| {
+        testbed.start().await.unwrap();
+        let (primary, leader) = testbed.cluster.await_separate_raft_leader(HEALTH_S).await;
+        let cluster = &testbed.cluster;
+        let standby = 3 - primary - leader;
+        let await_status = async |path: &str, expected: u16| {
+            let has_it = async || {
+                cluster.nodes[standby]
+                    .rest
+                    .get(path)
+                    .await
+                    .is_some_and(|(status, _)| status == expected)
+            };
+            cluster
+                .until(&format!("{path} returns {expected}"), SHED_S, has_it)
+                .await;
+        };
+        await_status("/replica?lag=1GB", 200).await;
+        let links = [primary, leader].map(|other| Direction::both(Port::Node(standby), Port::Node(other)));
+        testbed.network.cut("standby", links.as_flattened()).unwrap();
+        await_status("/replica?lag=1GB", 503).await;
+        await_status("/replica", 503).await;
+        await_status("/read-only", 503).await;
+        testbed.network.heal("standby").unwrap();
+        await_status("/replica?lag=1GB", 200).await;
     });
 }
 

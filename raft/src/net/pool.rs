@@ -1,12 +1,14 @@
 //! Connection pools, one for each peer and lane, and the requests sent over them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::backoff::Backoff;
@@ -32,6 +34,8 @@ pub(crate) const HANDSHAKE: Duration = Duration::from_secs(2);
 /// peer's kernel acknowledges nothing for so long. Otherwise data for a crashed machine would be retransmitted for
 /// minutes after its return.
 const USER_TIMEOUT_MS: (u32, u32) = (1_000, 5_000);
+/// Interval at which an unanswered TCP connection request is repeated. The kernel would wait a second, which a lease does not outlast.
+const CONNECT_AGAIN: Duration = Duration::from_millis(80);
 /// Maximum number of concurrent connection attempts per lane and peer.
 const DIALS: usize = 2;
 /// Maximum number of idle connections per lane and peer.
@@ -125,7 +129,7 @@ impl Dialer {
     }
 
     pub(crate) async fn dial(&self, addr: &str, to: u64, lane: Lane) -> Result<Frames, String> {
-        let called = timeout(self.connect, matriarch_resolver::connect_to(addr)).await;
+        let called = timeout(self.connect, connect_repeatedly(addr)).await;
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
         self.note_refusal(to, refuses);
         let tcp = called
@@ -167,6 +171,18 @@ impl Dialer {
             Err(_) => Err(format!(
                 "{addr} did not complete the handshake within {HANDSHAKE:?}"
             )),
+        }
+    }
+}
+
+/// Connects with another socket after each [`CONNECT_AGAIN`], and returns the first result. The caller sets the deadline.
+async fn connect_repeatedly(addr: &str) -> io::Result<TcpStream> {
+    let mut attempts = JoinSet::new();
+    loop {
+        let addr = addr.to_owned();
+        attempts.spawn(async move { matriarch_resolver::connect_to(&addr).await });
+        if let Ok(Some(result)) = timeout(CONNECT_AGAIN, attempts.join_next()).await {
+            return result?;
         }
     }
 }

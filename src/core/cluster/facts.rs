@@ -154,6 +154,18 @@ impl Facts {
         self.last_seen > Moment(0) && (self.gate_open || is_other)
     }
 
+    /// Whether the primary's known position is recent. In a pause and in failsafe mode it runs without a majority, and a standby learns the
+    /// position from its stream.
+    pub fn knows_lag(&self, now: Moment) -> bool {
+        let streams = self
+            .report
+            .postgres
+            .as_ref()
+            .is_some_and(|it| it.is_streaming() && !it.is_isolated);
+        let needs_no_majority = self.state.pause.is_on() || self.settings.failsafe_mode;
+        now.since(self.last_seen) < Self::evidence_ms(&self.settings) || streams && needs_no_majority
+    }
+
     /// Whether the leader answered within one ttl.
     pub fn is_fresh(&self, now: Moment) -> bool {
         now.since(self.last_seen) < self.state.ttl_ms.max(self.settings.ttl_ms).max(1_000)

@@ -241,6 +241,9 @@ pub struct PostgresReport {
     /// Standby: it cannot follow the primary, and is cloned when no other standby is.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stranded: bool,
+    /// Standby: it has had neither a stream nor a majority for `standby_isolation_timeout`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
 }
 
 impl PostgresReport {

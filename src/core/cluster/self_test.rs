@@ -172,11 +172,15 @@ impl Report {
         let recent = members
             .iter()
             .filter(|aged| aged.age_ms < super::Facts::SILENT_MS);
-        self.gives_way(
-            &[Test::DataDisk, Test::Login],
-            LASTING_MS,
-            recent.map(|aged| &aged.report),
-        )
-        .is_some()
+        self.postgres
+            .as_ref()
+            .is_some_and(|postgres| postgres.is_isolated)
+            || self
+                .gives_way(
+                    &[Test::DataDisk, Test::Login],
+                    LASTING_MS,
+                    recent.map(|aged| &aged.report),
+                )
+                .is_some()
     }
 }

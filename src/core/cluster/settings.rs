@@ -175,6 +175,11 @@ pub struct CopyCommand {
 }
 
 impl Settings {
+    /// Whether a standby of which nothing has been verified for this many milliseconds takes no readers.
+    pub fn is_isolated_after(&self, ms: u64) -> bool {
+        self.standby_isolation_timeout_ms > 0 && ms >= self.standby_isolation_timeout_ms
+    }
+
     /// The value of `backup_suspended` after `promote-cluster --detach`. Which archives are shared is unknown, so it stands for all.
     pub const DETACHED: &str = "the upstream cluster's archive";
 

@@ -49,6 +49,9 @@ macro_rules! settings_table {
             ["primary_hang_cooldown", Seconds, Default("10min"), "Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds."]
             primary_hang_cooldown_ms: u64 = reader.duration_ms(key);
 
+            ["standby_isolation_timeout", Seconds, Default("10"), "How long a standby that neither streams nor reaches a majority of the voters still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves data of any age."]
+            standby_isolation_timeout_ms: u64 = reader.duration_ms(key);
+
             ["maximum_ttl", Seconds, Default("20"), "Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension."]
             maximum_ttl_ms: u64 = early.maximum_ttl_ms;
 
@@ -102,11 +105,11 @@ macro_rules! settings_table {
             ["synchronous_standby_timeout", Seconds, Default("1"), "How long an unresponsive synchronous standby may block commits. Seconds."]
             synchronous_standby_timeout_ms: u64 = reader.duration_ms(key);
 
-            ["fence_after", Duration, Default("500ms"), "In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. This delay does not apply to a crash or to refused connections."]
-            fence_after_ms: u64 = limit_ms(reader, key, ttl_ms.saturating_sub(FENCE_LEAD_MS));
+            ["fence_after", Duration, Default("0"), "In a synchronous mode, how long the primary may be unreachable before it is replaced without waiting for its lease to expire; 0 means waiting. No acknowledged commit is lost either way. The price is that the former primary can answer reads with old data, and return 200 on /primary, until its lease has expired, and that a network outage of this length causes a failover. Must be at least twice report_interval. Nothing waits after a crash or if connections are refused."]
+            fence_after_ms: u64 = fence_after_ms(reader, key);
 
-            ["stale_reads", Choice(&["allow", "wait"]), Default("allow"), "Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired."]
-            stale_reads_wait: bool = reader.choice(key) == Some("wait");
+            // Read with `fence_after`.
+            ["stale_reads", Choice(&["allow", "wait"]), Optional("wait"), "Not needed: wait has the effect of fence_after: 0, which is the default, and allow has none."];
         }
 
         $generate! {

@@ -22,8 +22,6 @@ use std::sync::LazyLock;
 /// The path of the dynamic configuration in the table of keys.
 pub(crate) const DCS: &str = "bootstrap.dcs";
 const MAX_TTL_MS: u64 = 300_000;
-/// By default, the fence begins this long before the lease of a silent primary expires.
-const FENCE_LEAD_MS: u64 = 1_500;
 
 // `ROWS` and `read_fields` of `Settings` and `PostgresSettings`.
 settings_table!(section_reader);
@@ -155,6 +153,15 @@ fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
     if reader.has(key) { ms } else { ms.max(least_ms) }
 }
 
+/// Reads the time after which a silent primary is fenced early. A stored `stale_reads: wait` still excludes stale reads.
+fn fence_after_ms(reader: &mut Reader, key: &str) -> u64 {
+    let ms = reader.duration_ms(key);
+    match reader.choice("bootstrap.dcs.stale_reads") {
+        Some("wait") => 0,
+        _ => ms,
+    }
+}
+
 /// Refuses settings for sites that would have no effect.
 fn check_sites(reader: &mut Reader, settings: &Settings) {
     if settings.synchronous_cross_site != CrossSite::Any && !settings.crosses_sites() {
@@ -177,7 +184,7 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     let is_on = settings.synchronous_mode != SyncMode::Off;
     let fence_ms = settings.fence_after_ms;
     let least_ms = 2 * settings.report_interval_ms;
-    if reader.problems.is_empty() && (is_on || reader.has(FENCE)) && fence_ms != 0 && fence_ms < least_ms {
+    if reader.problems.is_empty() && fence_ms != 0 && fence_ms < least_ms {
         let message = format!(
             "{} is too short; it must be at least twice report_interval ({}), or 0 to wait for the lease to expire",
             units::show_ms(fence_ms),
@@ -340,7 +347,7 @@ mod tests {
             assert_eq!(mode(text), expected, "{text}");
         }
         let json = r#"{"synchronous_mode": "quorum", "synchronous_mode_strict": "on", "synchronous_node_count": "2",
-            "maximum_lag_on_syncnode": "16MB", "synchronous_standby_timeout": 0.5, "fence_after": 0, "stale_reads": "wait"}"#;
+            "maximum_lag_on_syncnode": "16MB", "synchronous_standby_timeout": 0.5, "fence_after": "1s", "stale_reads": "wait"}"#;
         let expected = Settings {
             synchronous_mode: SyncMode::Quorum,
             synchronous_mode_strict: true,
@@ -348,7 +355,6 @@ mod tests {
             maximum_lag_on_syncnode: Some(16 << 20),
             synchronous_standby_timeout_ms: 500,
             fence_after_ms: 0,
-            stale_reads_wait: true,
             ..Settings::default()
         };
         assert_eq!(settings(json).unwrap(), expected);
@@ -438,8 +444,8 @@ mod tests {
     #[test]
     fn limits_on_silence_follow_ttl_unless_they_are_set() {
         for (json, expected) in [
-            (r#"{"ttl": 2}"#, (500, 10_000)),
-            (r#"{"ttl": 30}"#, (28_500, 30_000)),
+            (r#"{"ttl": 2}"#, (0, 10_000)),
+            (r#"{"ttl": 30}"#, (0, 30_000)),
             (
                 r#"{"ttl": 30, "fence_after": "500ms", "primary_hang_timeout": 10}"#,
                 (500, 10_000),
@@ -463,13 +469,9 @@ mod tests {
         let message = "dynamic configuration: fence_after: 500 ms is too short; it must be at least twice report_interval (600 ms), \
          or 0 to wait for the lease to expire";
         assert_eq!(
-            errors(r#"{"report_interval": "300ms", "synchronous_mode": "on"}"#),
-            [message]
-        );
-        assert_eq!(
             errors(r#"{"report_interval": "300ms", "fence_after": "500ms"}"#),
             [message]
         );
-        assert!(settings(r#"{"report_interval": "300ms"}"#).is_ok());
+        assert!(settings(r#"{"report_interval": "300ms", "synchronous_mode": "on"}"#).is_ok());
     }
 }

@@ -16,12 +16,12 @@
 //! 5. The new primary accepts clients only after a record of its own was flushed by the new quorum. Until that is
 //!    proved the old quorums stay in the list, and a further election must meet them as well.
 //!
-//! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its
-//! guard ends it when its lease expires. So fencing may begin as soon as the primary seems to be gone: after
-//! `fence_after` of silence that two members confirm; when a failover overrules it (`impaired.rs`); at once if its node refuses the connections of all members that report and these are a
-//! majority; or while the many processes of a crashed server exit. A committed fence is never undone: if the last primary
-//! returns before another is proven, it starts again in a new epoch. `fence_after: 0` uses the same proof, but only after the
-//! lease has expired.
+//! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its guard ends it when its
+//! lease expires. Until then it can answer reads, so the election waits for that, unless it is known to have stopped or `fence_after` is set.
+//!
+//! A committed fence is never undone: if the last primary returns before another is proven, it starts again in a new epoch. So the fence of
+//! a silent primary begins only when that stops itself anyway. It begins at once if a failover overrules the primary (`impaired.rs`), if its
+//! node refuses the connections of a majority, or while the many processes of a crashed server exit.
 
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};
@@ -33,7 +33,7 @@ use super::sync;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
     Act, Epoch, EpochClaim, FAILED_MS, Fitness, Incarnation, Member, MemberName, Moment, PostgresState,
-    Promise, Reachability, Role, Settings, State, Test, WalEnd,
+    Promise, Reachability, Role, State, Test, WalEnd,
 };
 
 /// How long to wait for the proof before a returned last primary is started again.
@@ -145,21 +145,38 @@ fn may_begin(view: &View<'_>) -> bool {
     if view.state.pause.is_unbounded() && view.ended().is_none() && !is_requested {
         return false;
     }
-    let by_proof = view.settings.fence_after_ms > 0;
-    let patient_until = if by_proof && !view.state.pause.is_on() {
-        view.leases_expire_at()
-    } else {
+    let has_had_its_time = view.settings.fence_after_ms > 0 || view.now >= view.holder_stops_at();
+    let is_gone = is_silent(view, name) && is_unreachable(view, name, epoch) && has_had_its_time;
+    let patient_until = if view.state.pause.is_on() {
         view.failover_at()
+    } else {
+        view.leases_expire_at()
     };
-    let at_once = is_silent(view, name) && is_unreachable(view, name, epoch) || view.is_overruled();
-    let is_gone = by_proof && at_once || refuses_connections(view, name, epoch);
-    view.ended().is_some() || is_gone || is_slow_to_exit(view) || view.now >= patient_until
+    is_stopped(view) || is_gone || view.is_overruled() || view.now >= patient_until
 }
 
-/// Whether a primary may be fenced before its lease expires: commits wait for standbys, `fence_after` is set and the
-/// cluster is not paused.
-pub fn may_fence_early(state: &State, settings: &Settings) -> bool {
-    state.sync.is_on() && settings.fence_after_ms > 0 && !state.pause.is_on()
+/// Whether the holder's server has ended, has crashed, or is gone with its daemon.
+pub(super) fn is_stopped(view: &View<'_>) -> bool {
+    let held = view.state.primacy.held();
+    let refuses = held.is_some_and(|(name, epoch)| refuses_connections(view, name, epoch));
+    view.ended().is_some() || refuses || is_slow_to_exit(view)
+}
+
+/// Whether a primary may be fenced before its lease expires: commits wait for standbys, and the cluster is not paused.
+pub fn may_fence_early(state: &State) -> bool {
+    state.sync.is_on() && !state.pause.is_on()
+}
+
+/// How long the fenced primary may still answer reads, milliseconds. Its promise shows that none of its processes is left.
+fn lease_left_ms(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> u64 {
+    let has_ended = |received: &ReceivedReport| {
+        let last = view.state.primacy.last().map(|(_, last)| last);
+        matches!(received.report.epoch_claim, EpochClaim::Ended { epoch, .. } if Some(epoch) == last)
+    };
+    if promise(view, holder, epoch).is_some() || view.reports.get(holder).is_some_and(has_ended) {
+        return 0;
+    }
+    view.former_lease_expires_at().map_or(0, |at| at.since(view.now))
 }
 
 /// Whether nothing runs on the holder's node: since its last report, every reporting member was refused by both its
@@ -175,9 +192,7 @@ fn refuses_connections(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bo
         let refused = received.report.primary_node == Some((epoch, Reachability::Refuses));
         refused && !streams && received.at > last_report_at
     };
-    may_fence_early(view.state, view.settings)
-        && 2 * reports.len() > view.partners.len()
-        && reports.iter().all(is_refused)
+    may_fence_early(view.state) && 2 * reports.len() > view.partners.len() && reports.iter().all(is_refused)
 }
 
 /// Whether two members have failed to connect to the holder's PostgreSQL since its last report, and none has succeeded. One alone may
@@ -219,7 +234,7 @@ fn is_slow_to_exit(view: &View<'_>) -> bool {
         .holding()
         .and_then(|received| received.report.postgres.as_ref());
     postgres.is_some_and(|postgres| postgres.has_many_orphans)
-        && may_fence_early(view.state, view.settings)
+        && may_fence_early(view.state)
         && !prefers_restart(view)
         && can_replace(view, |ms| ms <= redo::RESTART_MS)
 }
@@ -408,6 +423,11 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         {
             return wait(format!(
                 "waiting for the WAL position of {awaited}, which is at the preferred site"
+            ));
+        }
+        if lease_left_ms(view, holder, epoch) > 0 {
+            return wait(format!(
+                "{name} has all acknowledged commits, and is promoted when the lease of {holder} has expired"
             ));
         }
         let reason = format!(

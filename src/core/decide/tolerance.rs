@@ -58,6 +58,7 @@ pub fn outage_without(
             lead_since: LOST_AT,
             last_grant: Some(LOST_AT),
             held_since: LOST_AT,
+            former_lease_from: None,
             ttl_since: LOST_AT,
             late_at: now,
             sync_since: LOST_AT,

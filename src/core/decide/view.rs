@@ -54,6 +54,8 @@ pub struct View<'a> {
     pub last_grant: Option<Moment>,
     /// When this node learnt of the current epoch.
     pub held_since: Moment,
+    /// From when the lease of the previous epoch counts; `None` if this leader knows that its holder had stopped.
+    pub former_lease_from: Option<Moment>,
     /// When this node learnt of the current ttl.
     pub ttl_since: Moment,
     /// When the members last ran so late that the current lease length was needed.
@@ -135,7 +137,7 @@ impl View<'_> {
     /// Whether the holder's report is late, it could be fenced for that, and no lease has expired yet. The leader
     /// then finds out whether its PostgreSQL still serves.
     pub fn is_holder_late(&self) -> bool {
-        let fences = fence::may_fence_early(self.state, self.settings);
+        let fences = fence::may_fence_early(self.state);
         let held = self.state.primacy.held().filter(|_| fences);
         held.is_some_and(|(name, _)| {
             let received_at = self.reports.get(name).map_or(Moment(0), |received| received.at);
@@ -227,6 +229,31 @@ impl View<'_> {
         )
     }
 
+    /// When a holder that gets no response has begun to stop itself.
+    pub(super) fn holder_stops_at(&self) -> Moment {
+        lease::stop_at(Moment(
+            self.leases_expire_at().0.saturating_sub(lease::GUARD_SLACK_MS),
+        ))
+    }
+
+    /// During a fence: until when the former primary may still answer reads, unless an operator has accepted that.
+    pub(super) fn former_lease_expires_at(&self) -> Option<Moment> {
+        if self.state.primacy.fencing().is_none() || self.settings.fence_after_ms > 0 {
+            return None;
+        }
+        let from = self.former_lease_from?;
+        Some(lease::move_at(
+            self.lead_since,
+            Some(from),
+            self.state.wait_ttl_ms,
+        ))
+    }
+
+    /// Whether there is evidence that the holder's server has stopped, other than silence.
+    pub fn is_holder_stopped(&self) -> bool {
+        fence::is_stopped(self)
+    }
+
     /// Milliseconds until time alone may change the verdict: a silence reaches a limit, or a lease expires.
     pub fn changes_in_ms(&self) -> Option<u64> {
         let limits = [fence::limit_ms(self), self.silence_ms() + 1];
@@ -235,8 +262,11 @@ impl View<'_> {
             limits.map(|limit| limit.saturating_sub(silent))
         };
         let silences = self.reports.values().flat_map(silence);
+        let ends = [self.failover_at(), self.holder_stops_at()]
+            .into_iter()
+            .chain(self.former_lease_expires_at());
         silences
-            .chain([self.failover_at().since(self.now)])
+            .chain(ends.map(|at| at.since(self.now)))
             .filter(|left| *left > 0)
             .min()
     }

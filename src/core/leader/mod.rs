@@ -225,7 +225,7 @@ impl Core {
         self.refused_since = observation.holder_refuses.then_some(since);
         observation.holder_refuses
             && observation.now.since(since) < REFUSAL_IS_NEW_MS
-            && fence::may_fence_early(observation.state, observation.settings)
+            && fence::may_fence_early(observation.state)
     }
 
     fn line(&mut self, evaluation: &Evaluation, now: Moment) -> Option<Action> {

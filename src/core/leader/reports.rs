@@ -45,6 +45,10 @@ struct Inner {
     vip_holder: Option<VipGrant>,
     known: Revision,
     held: (Epoch, Moment),
+    /// [`View::former_lease_from`].
+    former_lease_from: Option<Moment>,
+    /// The epoch whose holder was [known to have stopped](View::is_holder_stopped) at the last evaluation.
+    stopped: Option<Epoch>,
     ttl: (u64, Moment),
     /// When the current lease length was last needed.
     late_at: Moment,
@@ -80,7 +84,13 @@ impl Inner {
         }
         self.known = state.revision;
         if self.held.0 != state.epoch {
-            self.held = (state.epoch, now);
+            let (former, since) = std::mem::replace(&mut self.held, (state.epoch, now));
+            self.former_lease_from = match self.last_grant {
+                _ if former.next() != state.epoch => Some(now),
+                _ if self.stopped == Some(former) => None,
+                Some((epoch, at)) if epoch == former => Some(at.max(since)),
+                _ => Some(since),
+            };
             self.withheld = None;
         }
         // The standbys cannot stream from a new primary before its promotion, and its proof shows that they do.
@@ -122,6 +132,7 @@ impl Inner {
             lead_since,
             last_grant: granted.map(|(_, at)| at),
             held_since: self.held.1,
+            former_lease_from: self.former_lease_from,
             ttl_since: self.ttl.1,
             late_at: self.late_at,
             sync_since: self.sync.1,
@@ -520,6 +531,7 @@ impl MemberReports {
         };
         let checked = |name: &MemberName| (name.clone(), candidate::why_not(&view, name));
         let candidates = state.members.keys().map(checked).collect();
+        let stopped = view.is_holder_stopped().then_some(state.epoch);
         let overruled = view.is_overruled().then_some(state.epoch);
         let changes_in_ms = view.changes_in_ms();
         let leader_costs = sites::leader_costs(&view);
@@ -545,6 +557,7 @@ impl MemberReports {
         }
         inner.standing = standing;
         inner.overruled = overruled;
+        inner.stopped = stopped;
         if is_late {
             inner.late_at = now;
         }

@@ -112,7 +112,7 @@ impl TestLeader {
     }
 }
 
-/// `fence_after` of 500 ms is the shortest silence that has an effect.
+/// A member counts as silent after 600 ms.
 #[test]
 fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     let mut leader = TestLeader::open();
@@ -121,8 +121,8 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
         let evaluation = leader.evaluate().unwrap();
         (evaluation.calm, evaluation.changes_in_ms)
     };
-    assert_eq!(pause(&leader), (true, Some(500)));
-    leader.advance(299);
+    assert_eq!(pause(&leader), (true, Some(600)));
+    leader.advance(399);
     assert_eq!(pause(&leader), (true, Some(201)));
     leader.advance(1);
     assert_eq!(pause(&leader), (false, Some(200)));
@@ -130,14 +130,14 @@ fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     leader.receive("b", |_| {});
     assert_eq!(pause(&leader), (false, Some(200)), "c is the last");
     leader.advance(200);
-    assert_eq!(pause(&leader), (false, Some(101)), "until nobody counts on it");
-    leader.advance(101);
-    assert_eq!(pause(&leader).1, Some(199), "a and b are next");
+    assert_eq!(pause(&leader), (false, Some(1)), "until nobody counts on it");
+    leader.advance(1);
+    assert_eq!(pause(&leader).1, Some(399), "a and b are next");
     leader.advance(198);
     for name in ["a", "b", "c"] {
         leader.receive(name, |_| {});
     }
-    assert_eq!(pause(&leader), (true, Some(500)));
+    assert_eq!(pause(&leader), (true, Some(600)));
 }
 
 /// Its PostgreSQL may still serve; the standbys find out before the fence after 500 ms.

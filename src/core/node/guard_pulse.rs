@@ -7,14 +7,17 @@ use crate::cluster::Moment;
 
 /// Time without a tick after which the guard counts as hung, ms; two are at most 100 ms apart while a deadline is set.
 const STALLED_MS: u64 = 600;
+/// At most so much of the time between two passes of the node loop counts, ms. What has stalled the daemon may have stalled the guard too.
+const PASS_MS: u64 = 250;
 /// Time that PostgreSQL gets to end its child processes before it is killed, ms.
 const KILL_MS: u64 = 150;
 
 /// The guard's ticks.
 #[derive(Debug)]
 pub(super) struct GuardPulse {
-    /// The number of its ticks, and when it last changed.
-    ticks: (u64, Moment),
+    /// The number of its ticks, and for how long the daemon has run since that changed, ms.
+    ticks: (u64, u64),
+    updated_at: Moment,
     /// The postmaster that is being stopped without the guard, and since when.
     killing: Option<(Option<i32>, Moment)>,
 }
@@ -22,7 +25,8 @@ pub(super) struct GuardPulse {
 impl GuardPulse {
     pub(super) fn new(observed: &Observation) -> Self {
         Self {
-            ticks: (observed.heartbeat, observed.now),
+            ticks: (observed.heartbeat, 0),
+            updated_at: observed.now,
             killing: None,
         }
     }
@@ -31,13 +35,16 @@ impl GuardPulse {
     /// the guard recovers. `is_primary`: there is a deadline to enforce.
     pub(super) fn update(&mut self, observed: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
         let now = observed.now;
+        self.ticks.1 += now
+            .since(std::mem::replace(&mut self.updated_at, now))
+            .min(PASS_MS);
         if self.ticks.0 != observed.heartbeat || !is_primary || observed.state.pause.is_on() {
-            self.ticks = (observed.heartbeat, now);
+            self.ticks = (observed.heartbeat, 0);
             self.killing = None;
             return true;
         }
         // On a machine where even the guard runs late, leases are longer.
-        if now.since(self.ticks.1) <= STALLED_MS.max(observed.state.ttl_ms / 4) {
+        if self.ticks.1 <= STALLED_MS.max(observed.state.ttl_ms / 4) {
             return true;
         }
         let pid = observed.guard.postmaster;

@@ -88,8 +88,8 @@ pub use self_tests::{Check, CheckResult};
 pub use slots::{LogicalSlots, SlotWork};
 
 use crate::cluster::{
-    DataMove, Epoch, FAILED_MS, Failure, Incarnation, Moment, Origin, Report, SelfTests, SyncMode, Test,
-    TestProblem, WalEnd,
+    DataMove, Epoch, FAILED_MS, Failure, Incarnation, Moment, Report, SelfTests, SyncMode, Test, TestProblem,
+    WalEnd,
 };
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
@@ -532,7 +532,7 @@ impl Core {
         if let Some(primary) = self.primary.update(observed) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        self.stall.update(observed, self.tests.lacks_link(observed));
+        self.stall.update(observed, &self.tests);
         self.replay_rate
             .update(observed.probe().map(AsRef::as_ref), observed.probed.at);
         if self.divergence().is_none() {
@@ -719,17 +719,12 @@ impl Core {
         }
     }
 
-    /// Whether acknowledged commits are safe and, with `stale_reads_wait`, whether no other node can still serve an older
-    /// state.
+    /// Whether acknowledged commits are safe.
     fn gate_is_open(&self, observed: &Observation) -> bool {
         let state = &observed.state;
         let settings = &observed.settings;
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
-        let origin = state.primacy.origin().map(|(origin, _)| origin);
-        let stale = settings.stale_reads_wait
-            && origin == Some(Origin::Promotion)
-            && observed.now < decide::lease::move_at(self.primary.epoch_since(), None, state.wait_ttl_ms);
-        (self.role.has_barrier() || !synchronous) && !stale
+        self.role.has_barrier() || !synchronous
     }
 
     /// Whether someone else is stopping PostgreSQL: a person, an init system or a distribution's tool. The node does not

@@ -203,6 +203,11 @@ impl Observation {
         Some((aged, aged.age_ms + self.now.since(self.answer.at), epoch))
     }
 
+    /// Whether no Raft leader has responded since shortly before the primary's last report became outdated.
+    pub(super) fn lacks_majority(&self) -> bool {
+        self.now.since(self.answer.at) >= 3 * self.settings.report_interval_ms
+    }
+
     /// The recent reports of the other members.
     pub(super) fn others(&self) -> impl Iterator<Item = &Report> {
         let recent = self

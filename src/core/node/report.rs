@@ -388,6 +388,7 @@ impl Core {
             continues_replay: self.continues_replay(observed),
             reached: self.reached(),
             locked_out: locked_out(observed).is_some(),
+            is_isolated: self.stall.is_isolated(observed),
             is_stranded: self.stall.is_stranded(observed.now),
             tablespaces: self.health.tablespaces.clone(),
             oldest: observed.probed.oldest.filter(|_| pid.is_some()),

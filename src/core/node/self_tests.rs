@@ -182,6 +182,18 @@ impl SelfTester {
         })
     }
 
+    /// When this node last connected to the primary, which may be never; `None` if it need not.
+    pub(super) fn linked_at(&self, observed: &Observation) -> Option<Moment> {
+        let is_link = |check: &Check| matches!(check, Check::Connect(to, _) if Some(to) == observed.state.primacy.holder());
+        let (_, attempts) = self.checks.iter().find(|(check, _)| is_link(check))?;
+        let has_succeeded = attempts.has_ended && attempts.failed_since.is_none();
+        Some(if has_succeeded {
+            attempts.ended_at
+        } else {
+            Moment(0)
+        })
+    }
+
     /// Updates the results, and returns the checks to begin.
     pub(super) fn update(
         &mut self,
@@ -233,7 +245,7 @@ impl SelfTester {
                 Check::Connect(..) | Check::Transfer(..) if !attempts.has_ended => 0,
                 Check::Connect(..) if stall.is_newly_starved(now) || has_bad_link => SHORT_MS,
                 Check::Transfer(..) if attempts.failed_since.is_some() => SHORT_MS,
-                Check::Connect(..) if !is_logged => CONNECT_MS,
+                Check::Connect(..) if !is_logged || observed.lacks_majority() => CONNECT_MS,
                 Check::Login(_) | Check::Connect(..) | Check::Transfer(..) => LOGGED_MS,
                 Check::Carrier => SHORT_MS,
                 Check::WalDir(_) | Check::Volume(_) | Check::RaftDir(_) => WRITE_MS,
@@ -261,11 +273,15 @@ impl SelfTester {
         }
         let streams =
             !observed.is_holder() && !observed.follows_archive() && observed.cascade_source().is_none();
+        // Without a majority, only this test shows that an idle stream still works.
+        let is_unverified =
+            observed.lacks_majority() && observed.probe().is_some_and(|probe| probe.is_streaming());
+        let agreed = observed.agreed_primary().filter(|_| is_unverified);
         let Some((holder, primary)) = observed
             .state
             .primacy
             .holder()
-            .zip(observed.primary_endpoint(false))
+            .zip(observed.primary_endpoint(false).or(agreed.map(|(_, at)| at)))
             .filter(|_| streams)
         else {
             return checks;

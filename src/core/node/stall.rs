@@ -15,6 +15,7 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
+use super::self_tests::SelfTester;
 use super::upstream::Upstream;
 use crate::cluster::{Epoch, Lsn, Moment, Monitoring, PostgresState, Report, Role};
 use crate::decide::duty::{Data, Duty};
@@ -49,6 +50,8 @@ pub(super) struct Stall {
     fed_at: Moment,
     /// When it last failed to connect to the primary.
     unlinked_at: Moment,
+    /// When it was last known to have a working stream.
+    streamed_at: Moment,
     /// Whether it has waited for WAL that the primary has for longer than a stream or a new connection takes to deliver it.
     pub(super) is_starved: bool,
     /// Whether it was restarted for an unexplained stall, and has had no stream since.
@@ -58,8 +61,8 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// Records the newest probe, and whether this node fails to connect to the primary.
-    pub(super) fn update(&mut self, observed: &Observation, lacks_link: bool) {
+    /// Records the newest probe, and the tests of the link to the primary.
+    pub(super) fn update(&mut self, observed: &Observation, tests: &SelfTester) {
         let of = (observed.guard.postmaster, observed.state.epoch);
         let now = observed.now;
         let probe = observed.probe();
@@ -78,7 +81,17 @@ impl Stall {
         if observed.primary_endpoint(false).is_none() {
             self.unserved_at = now;
         }
-        if lacks_link {
+        // PostgreSQL takes a minute to notice a stream whose packets are dropped.
+        if probe.is_some_and(|probe| probe.is_streaming()) {
+            let has_received = self.received.is_some() && received != self.received;
+            let proven_at = if has_received {
+                None
+            } else {
+                tests.linked_at(observed)
+            };
+            self.streamed_at = self.streamed_at.max(proven_at.unwrap_or(now));
+        }
+        if tests.lacks_link(observed) {
             self.unlinked_at = now;
         }
         let is_established = now.since(self.adrift_at) >= ESTABLISHED_MS;
@@ -111,6 +124,13 @@ impl Stall {
     /// Whether it has just ceased to receive the primary's WAL, even if it seems to stream.
     pub(super) fn is_newly_starved(&self, now: Moment) -> bool {
         STARVED_MS.contains(&now.since(self.fed_at))
+    }
+
+    /// Whether it runs as a standby whose data may be of any age.
+    pub(super) fn is_isolated(&self, observed: &Observation) -> bool {
+        let is_standby = observed.probe().is_some_and(|probe| probe.in_recovery);
+        let ms = observed.now.since(self.streamed_at.max(observed.answer.at));
+        is_standby && observed.settings.is_isolated_after(ms)
     }
 
     /// Whether it needs a clone, and has not begun one.
