@@ -180,7 +180,7 @@ chaos-sim:
 ## ROUND_TRIP=30 uses two data sites and a witness that are that many milliseconds apart.
 ## SITE_SWITCHES=22 instead switches that many times between two clusters, each time with a fault.
 ## ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/harness/chaos --list).
-## PGBOUNCER=path names the nodes' PgBouncer, version 1.21 or later; by default one is downloaded from Debian.
+## PGBOUNCER=path names the nodes' PgBouncer, version 1.22 or later; by default one is downloaded from Debian.
 ## PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
 ## UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
 MINUTES ?= 2

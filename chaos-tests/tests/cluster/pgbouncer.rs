@@ -285,6 +285,36 @@ async fn a_restore_pauses_pgbouncer_and_recreates_its_role() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_client_inherits_the_session_of_another() {
+    const LEAVE: &str = "SET app.tenant = 7; SET synchronous_commit = off; CREATE TEMPORARY TABLE kept (); \
+        PREPARE kept AS SELECT 1; SELECT pg_advisory_lock(1), pg_backend_pid()";
+    const FIND: &str = "SELECT pg_backend_pid()::text, concat_ws(' ', nullif(current_setting('app.tenant', true), ''), \
+        current_setting('synchronous_commit'), to_regclass('kept'), (SELECT name FROM pg_prepared_statements WHERE from_sql), \
+        (SELECT locktype FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))";
+    let Some(pooled) = Pooled::start(1, false).await else {
+        return;
+    };
+    let first = pooled.client(0).await;
+    let second = pooled.client(0).await;
+    let find = bounded(second.prepare(FIND)).await.unwrap();
+    let shares_a_connection = async || {
+        let messages = bounded(first.simple_query(LEAVE)).await.unwrap();
+        let pid = messages.iter().find_map(|message| match message {
+            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(1),
+            _ => None,
+        });
+        // The statement that the driver has prepared survives the reset.
+        let found = bounded(second.query_one(&find, &[])).await.unwrap();
+        assert_eq!(found.get::<_, &str>(1), "on");
+        pid == Some(found.get(0))
+    };
+    pooled
+        .cluster
+        .until("both use one server connection", RETURN_S, shares_a_connection)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_ordinary_roles_from_the_clients_network_are_admitted() {
     let Some(pooled) = Pooled::start(1, false).await else {
         return;
@@ -424,7 +454,7 @@ async fn init_and_check_cover_pgbouncer_on_every_node_with_data() {
     );
     assert!(!read("w/node.yml").contains("pgbouncer") && !dir.join("w/pgbouncer.ini").exists());
 
-    for (version, is_too_old) in [("1.20.1", true), ("1.21.0", false)] {
+    for (version, is_too_old) in [("1.21.0", true), ("1.22.0", false)] {
         let script = format!(
             "echo 'echo PgBouncer {version}' >pgbouncer && chmod +x pgbouncer && PATH=$PWD:$PATH \"$0\" check a/node.yml"
         );

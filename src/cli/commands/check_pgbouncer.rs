@@ -4,8 +4,8 @@ use matriarch_core::config::Config;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// The first version with prepared statements in transaction mode.
-const OLDEST: (u32, u32) = (1, 21);
+/// The first version whose prepared statements survive the `DISCARD ALL` after each transaction.
+const OLDEST: (u32, u32) = (1, 22);
 /// The directories in which systemd searches for it; an ordinary user's PATH lacks some.
 const DIRECTORIES: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 

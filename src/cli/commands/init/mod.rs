@@ -345,7 +345,7 @@ impl Init {
         }
         if self.new.pgbouncer {
             console.say(
-                "\nInstall PgBouncer 1.21 or later on the nodes first. Clients connect to its port 6432.",
+                "\nInstall PgBouncer 1.22 or later on the nodes first. Clients connect to its port 6432.",
             )?;
         }
         if self.new.from_backup.is_some() {
