@@ -16,6 +16,7 @@ const SCHEMA: &str = r#"CREATE EXTENSION amcheck; CREATE ROLE app; GRANT CREATE 
       AS 'SELECT current_user = ''app'' OR current_setting(''server_version_num'')::int < 160000';
     CREATE TABLE guarded (id int PRIMARY KEY CHECK (is_unprivileged()));
     CREATE TABLE orders (id int PRIMARY KEY, n int); INSERT INTO orders VALUES (1, 0), (2, 0);
+    CREATE DOMAIN page AS xml; CREATE TYPE book AS (pages page[]); CREATE TABLE documents (id int PRIMARY KEY, body xml, book book);
     CREATE UNLOGGED TABLE cache (id int REFERENCES orders); ALTER TABLE orders ADD CONSTRAINT late CHECK (n < 9) NOT VALID"#;
 
 /// The name of the ICU library that this major version links.
@@ -53,10 +54,13 @@ async fn rows_are_compared_and_no_loss_goes_without_consent() {
         "constraint late on table public.orders",
         "replicated (public.cache)",
         "[unlogged-rows]",
+        "[xml-declarations]",
+        "copied: public.documents.body, public.documents.book.",
     ] {
         assert!(code != 0 && output.contains(line), "{line}: {output}");
     }
     assert_eq!(output.contains("[superuser-functions]"), is_old, "{output}");
+    server.sql("DROP TABLE documents");
     server
         .sql("ALTER TABLE orders VALIDATE CONSTRAINT late; ALTER TABLE cache DROP CONSTRAINT cache_id_fkey");
     // No index can repair a row that is in the wrong partition.

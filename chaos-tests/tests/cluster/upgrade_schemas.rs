@@ -523,7 +523,8 @@ fn the_freeze_has_no_side_effects(cluster: &TestCluster, shop: &Server) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a dump: make test-long DUMP=file"]
 async fn a_dump_is_equal_across_cutover_and_rollback() {
-    const CONSENTS: &str = "unlogged-rows,superuser-functions,invalid-indexes,extension-owners";
+    const CONSENTS: &str =
+        "unlogged-rows,superuser-functions,invalid-indexes,extension-owners,xml-declarations";
     let (cluster, operator, new) = cluster_with_room_for(TENANTS).await.expect("a newer PostgreSQL");
     let server = Server::of(&cluster, cluster.await_converged(RETURN_S).await, new);
     server

@@ -168,7 +168,7 @@ const OF_SERVER: [Check; 15] = [
 ];
 
 /// Asked in every database.
-const OF_DATABASE: [Check; 20] = [
+const OF_DATABASE: [Check; 21] = [
     // A superuser writes the relations that are copied at a cutover, its own tables, and before version 16 all others.
     Check {
         weight: Severity::Consent("superuser-functions"),
@@ -308,6 +308,18 @@ const OF_DATABASE: [Check; 20] = [
         query: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
             WHERE c.oid >= 16384 AND relkind = 'r' AND atttypid = 'pg_lsn'::regtype",
         sentence: "columns of type pg_lsn ({}); the WAL position can decrease at a cutover or rollback",
+    },
+    // The output function omits the declaration, which a cast to text returns. So a comparison of the rows does not notice either.
+    Check {
+        weight: Severity::Consent("xml-declarations"),
+        in_place: false,
+        query: "WITH RECURSIVE parts (whole, part) AS (SELECT oid, CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END FROM pg_type \
+            UNION ALL SELECT reltype, atttypid FROM pg_class c JOIN pg_attribute ON attrelid = c.oid WHERE c.oid >= 16384 AND attnum > 0), \
+            types (oid) AS (SELECT 'xml'::regtype::oid UNION SELECT whole FROM parts JOIN types ON part = types.oid) \
+            SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+            WHERE c.oid >= 16384 AND relkind IN ('r', 'm') AND relpersistence = 'p' AND atttypid IN (SELECT oid FROM types)",
+        sentence: "columns with XML values, which can lose their declaration (<?xml ...?>) when they are replicated or copied: {}. \
+            Hint: use --in-place",
     },
     Check {
         weight: Severity::Consent("unlogged-rows"),
