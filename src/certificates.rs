@@ -52,23 +52,28 @@ pub struct Certificates {
     pub unusable: Vec<String>,
     /// The certificate that the local server presents to its clients, and its key.
     pub shown: Option<(PathBuf, PathBuf)>,
-    /// Whether that was read from the server's configuration files, which do not exist before a clone.
+    /// Whether that is known from the server's configuration files. They do not exist before a clone, and are empty or those of another
+    /// server during a rewind or a restore. So only the files of a running server show that TLS is off.
     pub has_server: bool,
 }
 
 impl Certificates {
-    /// The certificate and the key of the local server; without one, those that it will be configured with.
+    /// The certificate and the key of the local server; while they are unknown, those that it will be configured with. `others_have_tls`:
+    /// another member's server has TLS, which this one may get with its configuration files.
     pub fn shown_or_configured(
         &self,
         config: &Config,
         settings: &matriarch_core::cluster::Settings,
+        others_have_tls: bool,
     ) -> Option<(PathBuf, PathBuf)> {
         self.shown.clone().or_else(|| {
             let section = config.postgresql.as_ref().filter(|_| !self.has_server)?;
             let shared = Some(&settings.postgresql.parameters).filter(|_| section.dynamic_commands);
             let value = |name: &str| section.parameters.get(name).or_else(|| shared?.get(name));
             let file = |name, default| section.data_dir.join(value(name).map_or(default, String::as_str));
-            matriarch_core::config::boolean(value("ssl")?)?
+            value("ssl")
+                .and_then(|value| matriarch_core::config::boolean(value))
+                .unwrap_or(others_have_tls)
                 .then(|| (file(CERTIFICATE_FILE, "server.crt"), file(KEY_FILE, "server.key")))
         })
     }
@@ -335,6 +340,15 @@ impl Changes {
     }
 }
 
+/// What determines the certificates of the local server.
+#[derive(Default, PartialEq)]
+struct ServerSettings {
+    /// The versions of its configuration files.
+    files: Vec<Version>,
+    /// Its process, if it runs.
+    postmaster: Option<i32>,
+}
+
 /// Watches the certificates while the daemon runs.
 pub(crate) struct CertificateWatch {
     /// Has every user of the files read them again.
@@ -367,7 +381,9 @@ impl CertificateWatch {
             // After a failure the files that were known last stay in use.
             let valid_ms = match found {
                 Ok(Ok(found)) => {
-                    (server, has_server) = (found, settings.first().is_some_and(Option::is_some));
+                    if !found.is_empty() || settings.postmaster.is_some() {
+                        (server, has_server) = (found, true);
+                    }
                     READ_MS
                 }
                 _ => RETRY_MS,
@@ -395,12 +411,12 @@ impl CertificateWatch {
     async fn await_reason(
         &self,
         config: &mut watch::Receiver<Arc<Config>>,
-        settings: &[Version],
+        settings: &ServerSettings,
         valid_ms: u64,
         mut have_changed: impl FnMut() -> bool,
     ) {
         let begun = clock::now();
-        let is_empty = !settings.is_empty() && settings.iter().all(Option::is_none);
+        let is_empty = !settings.files.is_empty() && settings.files.iter().all(Option::is_none);
         while clock::now().since(begun) < valid_ms {
             // One change of the settings is often followed by another: initdb or a clone writes them first, then the daemon.
             let is_early = clock::now().since(begun) < RETRY_MS;
@@ -418,16 +434,20 @@ impl CertificateWatch {
                 return;
             }
             // The server may present another certificate now, or none.
-            if self.settings() != settings {
+            if self.settings() != *settings {
                 return;
             }
         }
     }
 
-    /// Versions of the files that configure the server's certificates.
-    fn settings(&self) -> Vec<Version> {
-        let files = self.postgres.as_ref().map(|postgres| postgres.conf().files());
-        files.iter().flatten().map(|file| version(file)).collect()
+    fn settings(&self) -> ServerSettings {
+        let Some(postgres) = &self.postgres else {
+            return ServerSettings::default();
+        };
+        ServerSettings {
+            files: postgres.conf().files().iter().map(|file| version(file)).collect(),
+            postmaster: postgres.postmaster().running().ok().flatten(),
+        }
     }
 }
 

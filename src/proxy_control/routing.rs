@@ -94,6 +94,17 @@ pub(crate) fn certificate(section: &Proxy, shown: Option<(PathBuf, PathBuf)>) ->
     options(section, None, &Local { shown, owner: None }, None, &[]).certificate
 }
 
+/// Whether a clone of this member has TLS without a setting in its node file.
+pub(super) fn inherits_tls(report: &Report) -> bool {
+    let server = report
+        .monitoring
+        .measurements
+        .as_ref()
+        .and_then(|all| all.server.as_ref());
+    let parameters = server.and_then(|server| server.parameters.as_ref());
+    parameters.is_some_and(|parameters| parameters.enable_tls())
+}
+
 /// The role for the proxy's own queries.
 pub(crate) fn proxy_role(section: &Proxy, postgres: &PostgresConfig) -> ProxyRole {
     let superuser = &postgres.auth.superuser;

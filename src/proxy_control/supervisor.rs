@@ -69,6 +69,8 @@ struct SentState {
     last_contact: Moment,
     silences: u32,
     listens: bool,
+    /// Whether a member has reported that its server's own files turn TLS on. Its reports lack that while the server is down.
+    has_seen_tls: bool,
     isolation: routing::Isolation,
     options: Option<ProxyOptions>,
     routes: Option<Routes>,
@@ -223,8 +225,10 @@ impl ProxySupervisor {
         let settings = facts
             .as_ref()
             .map_or(&config.bootstrap.settings, |facts| &facts.settings);
+        let mut reports = facts.iter().flat_map(|facts| facts.members.iter());
+        sent.has_seen_tls |= reports.any(|aged| routing::inherits_tls(&aged.report));
         let local = Local {
-            shown: certificates.shown_or_configured(&config, settings),
+            shown: certificates.shown_or_configured(&config, settings, sent.has_seen_tls),
             owner: self.postgres.as_ref().and_then(Postgres::owner_uid),
         };
         let options = routing::options(

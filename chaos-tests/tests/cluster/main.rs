@@ -46,6 +46,7 @@ mod process;
 mod promotion;
 mod proxy;
 mod proxy_sessions;
+mod proxy_tls;
 mod quorum;
 mod random_faults;
 mod refused_settings;

@@ -40,7 +40,7 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     let files = or_warn(findings, "the certificate", postgres.conf().certificates())?;
     let mut known = Certificates::read(config, files);
     known.has_server = postgres.data().has_control_file();
-    let shown = known.shown_or_configured(config, &config.bootstrap.settings);
+    let shown = known.shown_or_configured(config, &config.bootstrap.settings, false);
     // A file in the data directory arrives with the clone.
     let shown = shown.filter(|(file, _)| known.has_server || file.exists());
     let why = matriarch_proxy::check_certificate(&crate::proxy_control::certificate(proxy, shown)?)?;

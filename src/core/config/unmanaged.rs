@@ -65,6 +65,11 @@ impl UnmanagedParameters {
         })
     }
 
+    /// Whether they turn TLS on.
+    pub fn enable_tls(&self) -> bool {
+        self.value("ssl").and_then(units::boolean) == Some(true)
+    }
+
     fn value(&self, name: &str) -> Option<&str> {
         let included = || self.included.get(name)?.as_ref();
         self.altered.get(name).or_else(included).map(String::as_str)

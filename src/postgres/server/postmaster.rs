@@ -95,7 +95,10 @@ impl Postmaster {
     }
 
     /// The process in postmaster.pid, if it exists and has the data directory as its working directory.
-    pub(crate) fn running(&self) -> Result<Option<i32>, PostgresError> {
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn running(&self) -> Result<Option<i32>, PostgresError> {
         let pid = files::read(&self.postgres.data_dir().join("postmaster.pid"))?;
         let pid = pid.and_then(|text| text.lines().next()?.trim().parse::<i32>().ok());
         let place = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
