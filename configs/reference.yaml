@@ -305,8 +305,10 @@ bootstrap:
   #pg_hba: [host all all 10.0.0.0/24 scram-sha-256]
   # Creates the cluster from backup.repository, with its last dynamic configuration. The value is the recovery target: latest, a time with a UTC offset, an LSN, or the name of a restore point.
   #from_backup: latest
-  # The timeline along which bootstrap.from_backup recovers. It is required if the target is ambiguous; the error lists the choices.
+  # The timeline along which bootstrap.from_backup recovers. It is required if the target is ambiguous, or if latest is known to end early; the error lists the choices.
   #from_backup_timeline: 3
+  # Whether bootstrap.from_backup may create a cluster whose pg_hba, pg_ident or proxy.access differs from that of the former cluster.
+  from_backup_replace_rules: false
   # How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/how-to/use-other-backup-tools.md for point-in-time recovery.
   method: initdb
   # Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted.

@@ -53,6 +53,54 @@ fn from_backup(location: &str, keys: &str) -> TestCluster {
     single
 }
 
+/// Waits until the only node refuses to create its cluster for this reason.
+async fn await_refusal(single: &TestCluster, why: &str) {
+    let is_refused = async || single.nodes[0].try_command("list").await.1.contains(why);
+    single.until(why, STARTUP_S, is_refused).await;
+    assert!(single.nodes[0].postgres.sql("SELECT 1").await.is_err());
+}
+
+fn restart_with(single: &mut TestCluster, old: &str, new: &str) {
+    single.nodes[0].kill_all();
+    single.edit_files(|text| text.replace(old, new));
+    single.nodes[0].start();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
+    const REJECT: &str = "host all ann all reject";
+    const ADMIT: &str = "  pg_hba:\n  - local all all trust\n  - host all,replication all 127.0.0.0/8 md5\n";
+    if !has_pgbackrest() {
+        return;
+    }
+    let options = || Options {
+        postgresql: ADMIT.to_owned(),
+        ..Options::long_lease()
+    };
+    let restricted = format!("  pg_hba:\n  - {REJECT}\n");
+    let mut lost = TestCluster::new(1, options());
+    lost.use_repository(None);
+    lost.edit_files(|text| text.replace("\n  pg_hba:\n", &format!("\n{restricted}")));
+    start(&mut lost).await;
+    let info = lost.dir().join("repository/backup/main/backup.info");
+    let is_saved =
+        async || std::fs::read_to_string(&info).is_ok_and(|text| text.contains("matriarch-parameters"));
+    lost.until("the settings are saved", RETURN_S, is_saved).await;
+    lost.nodes[0].kill_all();
+
+    let mut single = TestCluster::new(1, options());
+    single.use_repository(Some(&copy_repository(&lost)));
+    single.edit_files(|text| text.replace("bootstrap:\n", "bootstrap:\n  from_backup: latest\n"));
+    single.nodes[0].start();
+    await_refusal(&single, "other rules in postgresql.pg_hba").await;
+    let shown = std::fs::read_to_string(single.nodes[0].dir.join("raft/former-rules.yml")).unwrap();
+    assert!(shown.contains(REJECT), "{shown}");
+    restart_with(&mut single, "  pg_hba:\n", &restricted);
+    single.await_converged(STARTUP_S).await;
+    let rejected = "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'";
+    assert_eq!(single.sql(rejected).await, "{ann}");
+}
+
 async fn side_copy(cluster: &TestCluster, node: usize, options: &[&str]) -> String {
     await_idle(cluster, node).await;
     let output = run(cluster, node, 0, &[&["restore", "--side-copy"], options].concat()).await;
@@ -180,7 +228,13 @@ async fn a_cluster_is_recovered_from_a_stanza_that_was_upgraded_after_its_last_b
     let output = shell.output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
 
-    let single = from_backup(&location, "  from_backup: latest\n");
+    let mut single = from_backup(&location, "  from_backup: latest\n");
+    await_refusal(&single, "no backup was completed after the cutover").await;
+    restart_with(
+        &mut single,
+        "bootstrap:\n",
+        "bootstrap:\n  from_backup_timeline: 1\n",
+    );
     single.await_converged(STARTUP_S).await;
     assert_eq!(single.sql(COUNT).await, "1");
     assert!(single.nodes[0].log().contains("precedes the cutover or rollback"));

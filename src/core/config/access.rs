@@ -1,13 +1,42 @@
-//! `proxy.access`: which clients may connect to the proxy, by their real address.
+//! The rules for who may connect. Those of `proxy.access`, which apply to the real addresses of the proxy's clients, are parsed here.
 
 use super::allowlist::Allowed;
+use super::model::Config;
 use super::problem::Invalid;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
 use std::net::IpAddr;
 
 /// PostgreSQL truncates the names in a startup packet to this many bytes.
 const NAME_BYTES: usize = 63;
+
+/// The key of PostgreSQL's rules.
+pub const PG_HBA: &str = "postgresql.pg_hba";
+/// The key of its user name maps.
+pub const PG_IDENT: &str = "postgresql.pg_ident";
+/// The key of the proxy's rules.
+pub const PROXY_ACCESS: &str = "proxy.access";
+
+/// The lines of those of these keys that are set.
+pub type AccessRules = BTreeMap<String, Vec<String>>;
+
+impl Config {
+    /// The rules in the node file.
+    pub fn access_rules(&self) -> AccessRules {
+        let mut all = AccessRules::new();
+        if let Some(section) = &self.postgresql {
+            all.extend(section.pg_hba.clone().map(|lines| (PG_HBA.to_owned(), lines)));
+            all.extend(section.pg_ident.clone().map(|lines| (PG_IDENT.to_owned(), lines)));
+        }
+        if let Some(proxy) = self.proxy.as_ref().filter(|proxy| !proxy.access.is_empty()) {
+            let lines = proxy.access.iter().map(ToString::to_string);
+            all.insert(PROXY_ACCESS.to_owned(), lines.collect());
+        }
+        all
+    }
+}
 
 /// One line, in the format of pg_hba.conf with the method `allow` or `reject`. Empty lists and `None` match everything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +46,25 @@ pub struct AccessRule {
     users: Vec<String>,
     network: Option<(IpAddr, u8)>,
     allows: bool,
+}
+
+impl fmt::Display for AccessRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.is_encrypted {
+            None => "host",
+            Some(true) => "hostssl",
+            Some(false) => "hostnossl",
+        };
+        let [databases, users] = [&self.databases, &self.users].map(|names| match &names[..] {
+            [] => "all".to_owned(),
+            names => names.join(","),
+        });
+        let address = self.network.map_or("all".to_owned(), |(address, prefix)| {
+            format!("{address}/{prefix}")
+        });
+        let method = if self.allows { "allow" } else { "reject" };
+        write!(f, "{kind} {databases} {users} {address} {method}")
+    }
 }
 
 impl AccessRule {

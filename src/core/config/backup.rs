@@ -79,6 +79,9 @@ pub struct FormerParameters {
     pub values: BTreeMap<String, String>,
     /// Whether it is known to have preloaded no library, from any file. Only such a library starts background workers by itself.
     pub has_no_libraries: bool,
+    /// Those of its node file; version 0.10.0 saved none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub access_rules: super::AccessRules,
 }
 
 impl FormerParameters {

@@ -79,7 +79,7 @@ mod watchdog;
 mod yaml;
 mod yaml_errors;
 
-pub use access::AccessRule;
+pub use access::{AccessRule, AccessRules, PG_HBA, PG_IDENT, PROXY_ACCESS};
 pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
 pub use backup::{BackupConfig, FormerParameters, Retention, archive_method};

@@ -140,6 +140,8 @@ pub struct Bootstrap {
     pub from_backup: Option<crate::cluster::RecoveryTarget>,
     /// The timeline along which it recovers, if the operator has chosen one.
     pub from_backup_timeline: Option<crate::cluster::Timeline>,
+    /// Whether the new cluster may have other access rules than the one that was backed up.
+    pub from_backup_replace_rules: bool,
     /// Lines of the initial pg_hba.conf.
     pub pg_hba: Vec<String>,
     /// Command run once in a new database cluster.

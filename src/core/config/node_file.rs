@@ -153,6 +153,7 @@ fn bootstrap(reader: &mut Reader) -> Bootstrap {
         from_backup_timeline: reader
             .number("bootstrap.from_backup_timeline")
             .map(crate::cluster::Timeline),
+        from_backup_replace_rules: reader.flag("bootstrap.from_backup_replace_rules"),
         restore,
         settings,
         dcs: dcs.unwrap_or_else(|| "{}".to_owned()),

@@ -5,10 +5,10 @@
 
 use super::restart::start_as_primary;
 use super::start_deadline::StartDeadline;
-use super::{Successors, blocking, in_epoch};
+use super::{Successors, blocking, former_rules, in_epoch};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{Epoch, Failure, Timeline, transient};
-use matriarch_core::config::Restore;
+use matriarch_core::config::{PG_HBA, Restore};
 use matriarch_core::decide::rules::FOREIGN_TIMELINES;
 use matriarch_core::node::{DesiredConfig, OperationResult};
 use matriarch_postgres::recovery_parameters;
@@ -43,6 +43,12 @@ pub(super) async fn bootstrap(
             progress.send_replace(Some("from the backup repository".to_owned()));
             let timeline = ops.settings.config.bootstrap.from_backup_timeline;
             let restored = Box::pin(ops.repository()?.restore_first(target, timeline)).await?;
+            // Without `pg_hba` in the node file, the restored file stays, or the dynamic configuration replaces it as before.
+            if let Some(lines) = &restored.hba
+                && ops.settings.section.pg_hba.is_some()
+            {
+                former_rules::require_kept(&ops, settings, [(PG_HBA.to_owned(), lines.clone())].into())?;
+            }
             ops.configure_recovery(&wanted, Some(restored.recovery.clone()))
                 .await?;
             restored.recover(progress).await?;

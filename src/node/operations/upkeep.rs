@@ -1,6 +1,6 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
-use super::{fork_of, permanent_slots, upgrade};
+use super::{fork_of, former_rules, permanent_slots, upgrade};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::volumes::Volumes;
 use matriarch_base::clock;
@@ -79,7 +79,11 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
             tracing::warn!("the backup repository has no dynamic configuration; using bootstrap.dcs");
         }
         let config = configuration.as_ref().map_or(&bootstrap.dcs, |(text, _)| text);
-        initial = parameters.unwrap_or_default().isolate(config);
+        let parameters = parameters.unwrap_or_default();
+        let settings = config::settings(config).unwrap_or_default();
+        let former = former_rules::with_shared(parameters.access_rules.clone(), &settings);
+        former_rules::require_kept(&source, &settings, former)?;
+        initial = parameters.isolate(config);
     }
     Ok(OperationResult::Inspected(found, initial))
 }

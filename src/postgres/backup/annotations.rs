@@ -149,6 +149,7 @@ mod tests {
         let parameters = FormerParameters {
             values: [("work_mem".into(), "7MB".into())].into(),
             has_no_libraries: true,
+            access_rules: [("proxy.access".into(), vec!["host all all all allow".into()])].into(),
         };
         let good = backup("1F", &settings(r#"{"ttl":5}"#, &parameters).unwrap());
         let saved = SavedSettings::of(&[&good, &backup("2F", "")]);

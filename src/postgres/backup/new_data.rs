@@ -12,6 +12,7 @@ use crate::{Postgres, PostgresError, Tablespace, files};
 use matriarch_core::cluster::{
     Endpoint, Failure, Lsn, Recovered, RecoveryTarget, Timeline, WalFile, permanent, transient,
 };
+use matriarch_core::config::PG_HBA;
 use matriarch_core::procedure::backup::catalog::Catalog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -45,6 +46,8 @@ pub struct RestoredBackup {
     postgres: Postgres,
     /// The recovery parameters.
     pub recovery: BTreeMap<String, String>,
+    /// The lines of the backup's pg_hba.conf, unless the repository has those of the former node file, which are newer.
+    pub hba: Option<Vec<String>>,
     /// All of it but the position.
     origin: Recovered,
     reserved: Timeline,
@@ -173,7 +176,8 @@ impl Repository {
     /// has the target, or else the newest one.
     ///
     /// # Errors
-    /// It cannot be read, is of another major version, does not lead to the target, or the target is ambiguous.
+    /// It cannot be read, is of another major version, does not lead to the target, or the target is ambiguous. `latest` without a timeline
+    /// is refused if it is known to end early.
     pub async fn source(
         &self,
         target: &RecoveryTarget,
@@ -192,6 +196,7 @@ impl Repository {
             ));
         }
         self.make_control_file(stanza.system_id).await?;
+        let is_open_ended = *target == RecoveryTarget::Latest && timeline.is_none();
         let timeline = match timeline {
             Some(timeline) => timeline,
             None => {
@@ -202,6 +207,9 @@ impl Repository {
         };
         let catalog = self.catalog(&stanza, timeline).await?;
         let located = self.locate(&stanza, &catalog, target).await?;
+        if is_open_ended {
+            catalog.require_latest(stanza.is_superseded)?;
+        }
         Ok((stanza, catalog, located))
     }
 
@@ -298,6 +306,15 @@ impl Repository {
                 Err(why) => backup = catalog.instead_of(&backup, &target, why)?,
             }
         }
+        let has_saved_hba = parameters
+            .as_ref()
+            .is_some_and(|it| it.access_rules.contains_key(PG_HBA));
+        let hba = if has_saved_hba {
+            None
+        } else {
+            let text = files::read(&setup.data_dir.join("pg_hba.conf"))?.unwrap_or_default();
+            Some(text.lines().map(str::to_owned).collect())
+        };
         let highest = catalog
             .histories
             .last()
@@ -307,6 +324,7 @@ impl Repository {
         Ok(RestoredBackup {
             postgres: self.postgres.clone(),
             recovery: self.recovery(&target, catalog.timeline, None),
+            hba,
             origin: Recovered {
                 last_commit: None,
                 timeline: catalog.timeline,

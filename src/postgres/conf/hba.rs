@@ -88,6 +88,34 @@ impl ClientRules {
         Self(fields(text).into_iter().filter(|rule| !is_other(rule)).collect())
     }
 
+    /// Whether `new` has the same rules in the same order as `former`, in which [`MEMBERS`] may have been expanded.
+    pub fn are_same(former: &[String], new: &[String]) -> bool {
+        let new = fields(&new.join("\n"));
+        let is_one_host = |address: &str| match address.parse::<IpNet>() {
+            Ok(network) => network.prefix_len() == network.max_prefix_len(),
+            Err(_) => !["all", "samehost", "samenet"].contains(&address) && !address.starts_with('.'),
+        };
+        let unexpanded = |rule: Vec<String>| {
+            let mut general = rule.clone();
+            if let Some(address) = general.get_mut(3).filter(|address| is_one_host(address)) {
+                MEMBERS.clone_into(address);
+            }
+            if new.contains(&general) && !new.contains(&rule) {
+                general
+            } else {
+                rule
+            }
+        };
+        // A repeated rule has no effect.
+        let distinct = |mut rules: Vec<Vec<String>>| {
+            let mut seen = BTreeSet::new();
+            rules.retain(|rule| seen.insert(rule.clone()));
+            rules
+        };
+        let former = fields(&former.join("\n")).into_iter().map(unexpanded);
+        distinct(former.collect()) == distinct(new.clone())
+    }
+
     /// Whether no rule applies to a host other than these, given by name or address.
     pub fn admit_only(&self, members: &[String]) -> bool {
         self.beyond(members).next().is_none()
@@ -545,6 +573,31 @@ fn local_networks() -> Option<Vec<IpNet>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rules_are_the_same_whatever_the_addresses_of_the_members() {
+        let lines = |text: &str| Vec::from_iter(text.split(';').map(str::to_owned));
+        let new = lines("host all all {members} md5; host all all samenet md5");
+        for (former, is_same) in [
+            (
+                "host all all {members} md5; # clients; host  all all samenet md5",
+                true,
+            ),
+            (
+                "host all all 10.0.0.1/32 md5; host all all samenet md5; host all all db2 md5",
+                true,
+            ),
+            ("host all all 10.0.0.0/24 md5; host all all samenet md5", false),
+            ("host all all samenet md5; host all all {members} md5", false),
+            ("host all all {members} md5", false),
+            (
+                "host all ann all reject; host all all {members} md5; host all all samenet md5",
+                false,
+            ),
+        ] {
+            assert_eq!(ClientRules::are_same(&lines(former), &new), is_same, "{former}");
+        }
+    }
 
     /// Each line is the expected result, the client (`repl` or `su`, its origin, its sslmode), and the rules.
     const CASES: &str = r#"

@@ -107,6 +107,9 @@ struct NewCluster {
     /// Timeline for --from-backup; required if the target is ambiguous
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), requires = "from_backup")]
     timeline: Option<u32>,
+    /// With --from-backup: use the generated pg_hba even if the lost cluster had other access rules
+    #[arg(long, requires = "from_backup")]
+    replace_rules: bool,
     /// File with the passphrase of the repository, or - for standard input
     #[arg(long, value_name = "FILE", requires = "repository")]
     passphrase_file: Option<PathBuf>,
@@ -504,12 +507,17 @@ impl Init {
         });
         let from_backup = self.new.from_backup.as_ref().map_or_else(String::new, |_| {
             format!(
-                "  from_backup: {}   # the dynamic configuration in the repository replaces dcs\n{}",
+                "  from_backup: {}   # the dynamic configuration in the repository replaces dcs\n{}{}",
                 quoted(self.new.to.as_deref().unwrap_or("latest")),
                 self.new
                     .timeline
                     .map(|it| format!("  from_backup_timeline: {it}\n"))
-                    .unwrap_or_default()
+                    .unwrap_or_default(),
+                if self.new.replace_rules {
+                    "  from_backup_replace_rules: true\n"
+                } else {
+                    ""
+                }
             )
         });
         let others = all.iter().filter(|other| other.name != *name);

@@ -322,6 +322,28 @@ impl Catalog {
         }
     }
 
+    /// Checks that nothing in the repository is later than the end of this timeline. `is_superseded`: it has a database cluster that has
+    /// replaced this one.
+    ///
+    /// # Errors
+    /// A recovery to that end would lack commits that are known to have existed.
+    pub fn require_latest(&self, is_superseded: bool) -> Result<(), Failure> {
+        let is_later = |backup: &&BackupInfo| (backup.timeline, backup.wal.end) > (self.timeline, self.end());
+        let why = match self.backups.iter().rfind(is_later) {
+            _ if is_superseded => {
+                "no backup was completed after the cutover or rollback of a major upgrade".to_owned()
+            }
+            Some(backup) => format!("the archive lacks the WAL of the later backup {}", backup.label),
+            None => return Ok(()),
+        };
+        Err(permanent!(
+            "recovery would end at LSN {}, before the latest commits: {why}. Hint: use another copy of the repository; to give up those \
+             commits, set bootstrap.from_backup_timeline: {timeline} in the node files (`init --timeline {timeline}`), and restart the daemons",
+            self.end(),
+            timeline = self.timeline
+        ))
+    }
+
     /// The backup to try after the restore of this one has failed, which is then forgotten.
     ///
     /// # Errors

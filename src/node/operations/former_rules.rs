@@ -1,0 +1,56 @@
+//! Keeps a cluster that is created from a backup from admitting clients that the former one rejected.
+
+use crate::node::postgres_ops::PostgresOps;
+use matriarch_core::cluster::{Failure, Settings, transient};
+use matriarch_core::config::{AccessRules, PG_HBA, PG_IDENT, PROXY_ACCESS};
+use matriarch_postgres::ClientRules;
+
+/// The file in the Raft directory that shows the former rules. They may contain passwords, so no message does.
+const FILE: &str = "former-rules.yml";
+
+/// The rules that apply with the dynamic configuration `settings`, given those of a node file.
+pub(super) fn with_shared(own: AccessRules, settings: &Settings) -> AccessRules {
+    let shared = &settings.postgresql;
+    let shared = [(PG_HBA, &shared.pg_hba), (PG_IDENT, &shared.pg_ident)];
+    let shared = shared
+        .into_iter()
+        .filter_map(|(key, lines)| Some((key.to_owned(), lines.clone()?)));
+    shared.chain(own).collect()
+}
+
+/// Fails if this node would use other rules than `former`, unless its file allows that.
+pub(super) fn require_kept(
+    ops: &PostgresOps,
+    settings: &Settings,
+    mut former: AccessRules,
+) -> Result<(), Failure> {
+    let config = &ops.settings.config;
+    let mut new = config.access_rules();
+    if ops.settings.section.dynamic_commands {
+        new = with_shared(new, settings);
+    }
+    if config.proxy.is_none() {
+        former.remove(PROXY_ACCESS);
+    }
+    former.retain(|key, lines| !new.get(key).is_some_and(|new| ClientRules::are_same(lines, new)));
+    if former.is_empty() || config.bootstrap.from_backup_replace_rules {
+        return Ok(());
+    }
+    let mut text = String::new();
+    for (key, lines) in &former {
+        text += &format!("{key}:\n");
+        for line in lines {
+            text += &format!("  - {}\n", serde_json::Value::from(line.as_str()));
+        }
+    }
+    let path = config.raft.data_dir.join(FILE);
+    let file = path.display();
+    matriarch_base::durable::replace(&path, text.as_bytes())
+        .map_err(|why| transient!("could not write {file}: {why}"))?;
+    Err(transient!(
+        "bootstrap.from_backup: the former cluster had other rules in {}, so this one could admit clients that it rejected. Hint: copy \
+         the rules from {file} on {} into the node files, or set bootstrap.from_backup_replace_rules: true; then restart the daemons",
+        Vec::from_iter(former.into_keys()).join(" and "),
+        config.name
+    ))
+}
