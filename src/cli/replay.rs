@@ -213,6 +213,7 @@ impl Responses {
             "GET /history" => (200, self.history.to_string()),
             "GET /patroni" => (200, self.status(received.node).to_string()),
             "GET /status" => (404, "{}".to_owned()),
+            "POST /check-session-moves" => (200, String::new()),
             what if what.starts_with("GET ") => (503, "{}".to_owned()),
             _ => {
                 self.received.push(received);

@@ -392,7 +392,7 @@ impl Driver {
             }
             NodeRequest::CheckSessionMoves => {
                 self.workers
-                    .spawn(async move { answer.send(requests::check_session_moves(ops).await) });
+                    .spawn(async move { answer.send(requests::check_switchover(observed, ops).await) });
                 Event::Observe
             }
             NodeRequest::Reload => {

@@ -92,17 +92,51 @@ pub(super) async fn reload(
     }
 }
 
-/// One line for each database in which the proxies cannot move sessions.
-pub(super) async fn check_session_moves(ops: Option<PostgresOps>) -> RequestResult {
-    match ops {
-        Some(ops) => RequestResult::text(
-            ResultCode::Done,
-            crate::proxy_control::move_obstacles(&ops.session)
-                .await
-                .join("\n"),
-        ),
-        None => refusal!(Unsuitable, "this node has no PostgreSQL").into(),
+/// What a switchover from this node would lose: one line for each database with unlogged tables, and for each in which the proxies cannot
+/// move sessions.
+pub(super) async fn check_switchover(observed: Observation, ops: Option<PostgresOps>) -> RequestResult {
+    let Some(ops) = ops else {
+        return refusal!(Unsuitable, "this node has no PostgreSQL").into();
+    };
+    let mut lines = unlogged_tables(&ops.session).await;
+    let mut reports = observed.answer.digest.iter();
+    if observed.config.proxy.is_some() || reports.any(|aged| aged.report.proxy.is_some()) {
+        lines.extend(crate::proxy_control::move_obstacles(&ops.session).await);
     }
+    RequestResult::text(ResultCode::Done, lines.join("\n"))
+}
+
+async fn unlogged_tables(session: &matriarch_postgres::Session) -> Vec<String> {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
+    let mut lines = Vec::new();
+    let reading = async {
+        let mut is_complete = true;
+        for database in session.open_databases().await.ok()? {
+            let Ok((names, count)) = Box::pin(session.unlogged_tables(&database.to_string())).await else {
+                is_complete = false;
+                continue;
+            };
+            if count == 0 {
+                continue;
+            }
+            let more = match count - names.len() {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            lines.push(matriarch_core::text::one_line(&format!(
+                "a switchover empties the unlogged tables of database \"{database}\": {}{more}. Hint: to keep their rows, run \
+                 ALTER TABLE ... SET LOGGED first",
+                names.join(", ")
+            )));
+        }
+        Some(is_complete)
+    };
+    if tokio::time::timeout(TIMEOUT, reading).await != Ok(Some(true)) {
+        lines.push(
+            "not all databases could be checked for unlogged tables, which a switchover empties".to_owned(),
+        );
+    }
+    lines
 }
 
 /// Runs `matriarch check` with the installed binary, so that the daemon is not replaced by one that cannot start.

@@ -66,6 +66,7 @@ mod standby_cluster;
 mod subscriber;
 mod switchover;
 mod synchronous;
+mod unlogged;
 mod unreadable_settings;
 mod update;
 mod upgrade;

@@ -1,6 +1,7 @@
 //! `restart`: restarts PostgreSQL on members, now or at a scheduled time.
 
 use super::procedure;
+use super::switchover::warn_of_losses;
 use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::role::Role;
@@ -78,6 +79,9 @@ impl Restart {
         let prompts = !self.force && !self.rolling;
         let at = schedule::given_or_asked(self.scheduled.as_deref(), "restart", prompts, console)?;
         let when = at.as_ref().map_or_else(String::new, |at| format!(" at {at}"));
+        if self.rolling && members.iter().any(Member::leads) && cluster.members().len() > 1 {
+            warn_of_losses(&cluster, console).await;
+        }
         confirm_members(console, self.force, "restart", &members, &when)?;
         if self.any {
             members = any_one(members);
@@ -207,6 +211,9 @@ pub(super) async fn apply_pending(
     cluster: &mut Cluster,
     console: &mut Console<'_>,
 ) -> Result<CommandStatus, CliError> {
+    if cluster.members().len() > 1 {
+        warn_of_losses(cluster, console).await;
+    }
     let body = json!({"restart_pending": true});
     let status = procedure::run(
         cluster,

@@ -203,7 +203,7 @@ impl Switch {
         let effect = if has_begun {
             ""
         } else {
-            "This stops the primary and disconnects all sessions. Clients must then be directed to the other site.\n"
+            "This stops the primary, disconnects all sessions and empties unlogged tables. Clients must then be directed to the other site.\n"
         };
         if !self.force && !console.confirm(&format!("{effect}Make {next} the primary cluster?"))? {
             return Err(CliError::Aborted);

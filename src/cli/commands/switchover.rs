@@ -10,7 +10,6 @@ use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
 use matriarch_core::cluster::{ResultCode, SwitchoverRequest};
-use matriarch_core::health::Health;
 use matriarch_core::procedure::status::Procedures;
 use serde_json::{Value, json};
 use std::convert::Infallible;
@@ -21,7 +20,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Longer than the primary takes to read the functions of its databases.
+/// Longer than the primary takes to read the tables and functions of its databases.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Which of the two commands runs.
@@ -81,10 +80,10 @@ impl Switchover {
         console.say("Current cluster topology")?;
         console.print(&cluster.table(Format::Pretty))?;
         let mut request = self.request(&cluster, console)?;
+        if self.kind == Kind::Switchover {
+            warn_of_losses(&cluster, console).await;
+        }
         if !self.force {
-            if self.kind == Kind::Switchover {
-                warn_of_unmovable_sessions(&cluster, console).await;
-            }
             self.confirm(&mut request, &cluster, console)?;
         }
         let mut reply = self.send(&cluster, &request, console).await?;
@@ -278,26 +277,27 @@ async fn show_preparation(cluster: &Cluster, spinner: &Spinner, console: &mut Co
     }
 }
 
-/// Names the objects that will prevent the proxies from moving sessions, if the cluster has a proxy.
-async fn warn_of_unmovable_sessions(cluster: &Cluster, console: &mut Console<'_>) -> Option<()> {
-    let primary = cluster.leader()?;
-    let health: Health = serde_json::from_value(cluster.get_from(&primary, "/status").await.ok()?).ok()?;
-    health.members.iter().find(|member| member.has_proxy)?;
-    let spinner = console.spinner("checking whether sessions can be moved");
+/// Names what a switchover would lose: the rows of unlogged tables, and the sessions that the proxies cannot move.
+pub(super) async fn warn_of_losses(cluster: &Cluster, console: &mut Console<'_>) {
+    let Some(primary) = cluster.leader() else {
+        return;
+    };
+    let spinner = console.spinner("checking what a switchover would lose");
     let request = ApiRequest::change(Method::POST, "/check-session-moves", None).within(CHECK_TIMEOUT);
     let reply = cluster.send(&primary, &request).await;
     drop(spinner);
     let lines = match reply {
         Ok(reply) if reply.status == 200 => reply.text,
+        // The request itself is refused next, with the reason.
+        Ok(reply) if matches!(reply.status, 401 | 403) => return,
         failed => format!(
-            "could not check whether sessions can be moved: {}",
+            "could not check for unlogged tables, which a switchover empties: {}",
             failed.map_or_else(|why| why.to_string(), |reply| reply.text)
         ),
     };
-    lines
-        .lines()
-        .for_each(|line| console.note(&format!("warning: {line}")));
-    Some(())
+    for line in lines.lines() {
+        console.note(&format!("warning: {line}"));
+    }
 }
 
 /// The body of the request; it has only the keys that are set.

@@ -170,7 +170,7 @@ pub enum NodeRequest {
     ListBackups,
     /// Lists those in this one.
     ListBackupsIn(super::Repo),
-    /// Lists the objects that prevent the proxies from moving sessions.
+    /// Lists what a switchover would lose: unlogged tables, and the sessions that the proxies cannot move.
     CheckSessionMoves,
     /// Searches the archived WAL for transactions that dropped, truncated or emptied tables.
     FindLosses {

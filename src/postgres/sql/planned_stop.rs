@@ -1,6 +1,8 @@
 //! Finds and ends what would prolong the pause of a planned stop: long transactions, and WAL senders that the shutdown would wait for.
+//! Also finds the tables that a switchover empties.
 
-use super::session::{STATEMENT_TIMEOUT, with_timeout};
+use super::measure::{TIMEOUT, as_bytes, json};
+use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::{IS_OURS, values};
 use crate::{PostgresError, Session};
 use matriarch_base::clock;
@@ -24,7 +26,29 @@ const UNNEEDED_SENDERS: &str = "SELECT active_pid FROM pg_catalog.pg_get_replica
 /// A stop does not wait longer for that list.
 const SENDERS_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The first ten of the relations whose contents a standby lacks, and their number. A sequence of an unlogged table is not named.
+const UNLOGGED: &str = r#"
+SELECT json_build_array(coalesce((array_agg(name ORDER BY name COLLATE "C"))[:10], '{}'), count(*))
+FROM (SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+  WHERE relpersistence = 'u' AND NOT pg_is_in_recovery() AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (
+    SELECT FROM pg_depend JOIN pg_class owner ON owner.oid = refobjid
+    WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid) AND owner.relpersistence = 'u'))) AS unlogged (name)"#;
+
 impl Session {
+    /// The first few unlogged tables and sequences of a database, and the number of all.
+    ///
+    /// # Errors
+    /// The database cannot be read.
+    pub async fn unlogged_tables(&self, database: &str) -> Result<(Vec<String>, usize), PostgresError> {
+        let what = "list its unlogged tables";
+        let work = async {
+            let live = self.connections.connect_to(database).await?;
+            let messages = live.simple_query(&as_bytes(UNLOGGED)).await;
+            json(what, &messages.map_err(refused(what))?)
+        };
+        with_timeout(&format!("the statement to {what}"), TIMEOUT, work).await
+    }
+
     /// Waits until no client is in a long transaction, for `grace_ms` at most.
     ///
     /// # Errors
