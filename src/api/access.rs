@@ -1,5 +1,6 @@
 //! Authorization of requests that change something: allowlist, client certificate, then user name and password. If the node file
-//! configures none of them, only callers on this machine are allowed, because requests can run commands on every node.
+//! configures none of them, only callers on this machine are allowed, because requests can run commands on every node. There, a caller
+//! without a password or a certificate must be root or the daemon's user.
 //!
 //! Only unsafe methods are checked; anyone who reaches the port (and passes the TLS handshake, where certificates are required)
 //! may read, but gets the dynamic configuration masked unless it passes this check.
@@ -18,6 +19,10 @@ use subtle::ConstantTimeEq;
 /// The refusal sent to remote callers when no authentication is configured.
 const LOCAL_ONLY: &str = "requests that make changes are accepted only from the local host. Hint: to allow remote \
     requests, set restapi.authentication, restapi.allowlist or restapi.verify_client";
+
+/// The refusal sent to other users of this machine when neither a password nor a certificate is configured.
+const OWN_USERS_ONLY: &str = "requests that make changes are accepted without a password only from root and the daemon's \
+    user. Hint: use sudo, or set restapi.authentication";
 
 /// The requirements for callers of unsafe methods.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +43,8 @@ pub struct Caller<'a> {
     pub address: IpAddr,
     /// The caller is on this machine.
     pub is_local: bool,
+    /// The connection comes from this machine, and is not known to be that of root or the daemon's user.
+    pub is_other_user: bool,
     /// The caller presented a valid client certificate.
     pub certificate: bool,
     /// The `Authorization` header.
@@ -70,6 +77,11 @@ impl Access {
     /// Whether nothing is required. Then only callers on this machine may change something.
     pub fn is_open(&self) -> bool {
         self.list.is_empty() && !self.members && !self.certificate && self.credentials.is_none()
+    }
+
+    /// Whether callers prove who they are. An address alone does not: all users of a machine share it.
+    pub(super) fn identifies_callers(&self) -> bool {
+        self.certificate || self.credentials.is_some()
     }
 
     /// Whether a password is required.
@@ -113,6 +125,9 @@ impl Access {
     ) -> Result<(), Reply> {
         if self.is_open() && !caller.is_local {
             return Err(Reply::message(StatusCode::FORBIDDEN, LOCAL_ONLY));
+        }
+        if caller.is_other_user && !self.identifies_callers() {
+            return Err(Reply::message(StatusCode::FORBIDDEN, OWN_USERS_ONLY));
         }
         // Members call `/failsafe` on their own behalf, so membership grants no access there.
         let members = if self.members && segment != "failsafe" {
@@ -191,10 +206,14 @@ mod tests {
     use crate::api::socket_tests::rest;
     use matriarch_core::config::Secret;
 
+    /// The address from which an ordinary user of this machine calls.
+    const OTHER_USER: &str = "127.0.0.9";
+
     fn outcome(access: &Access, segment: &str, from: &str, certificate: bool, auth: Option<&str>) -> String {
         let caller = Caller {
             address: from.parse().unwrap(),
             is_local: from.starts_with("127."),
+            is_other_user: from == OTHER_USER,
             certificate,
             authorization: auth,
         };
@@ -248,6 +267,16 @@ mod tests {
                 "{refused}"
             );
         }
+    }
+
+    #[test]
+    fn no_address_admits_another_user_of_this_machine() {
+        for access in [Access::default(), listed(&["127.0.0.0/8"], true)] {
+            let refused = outcome(&access, "config", OTHER_USER, false, None);
+            assert_eq!(refused, format!("403 {OWN_USERS_ONLY}"));
+        }
+        let certified = Access::requiring_certificate();
+        assert_eq!(outcome(&certified, "config", OTHER_USER, true, None), "welcome");
     }
 
     #[test]

@@ -111,19 +111,19 @@ enum Connection {
 
 impl Connection {
     fn client(&self) -> Client {
-        let (address, is_own, uid) = match self {
+        let (address, ends, uid) = match self {
             Self::Tcp(stream, peer) => {
-                let address = peer.ip().to_canonical();
-                // A connection from this machine to one of its own addresses has that address at both ends.
-                let own = stream.local_addr();
-                let is_own = own.is_ok_and(|own| own.ip().to_canonical() == address);
-                (address, is_own, None)
+                let ends = stream.local_addr().ok().map(|own| (*peer, own));
+                (peer.ip().to_canonical(), ends, None)
             }
-            Self::Local(_, uid) => (Ipv4Addr::LOCALHOST.into(), true, Some(*uid)),
+            Self::Local(_, uid) => (Ipv4Addr::LOCALHOST.into(), None, Some(*uid)),
         };
+        // A connection from this machine to one of its own addresses has that address at both ends, unless the client chooses another.
+        let is_own = ends.is_some_and(|(_, own)| own.ip().to_canonical() == address);
         Client {
             address,
             is_local: address.is_loopback() || is_own,
+            ends,
             uid,
             certificate: None,
         }

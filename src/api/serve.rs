@@ -14,15 +14,17 @@ use super::route::{ApiRequest, Identity, answer, is_role_probe, segment};
 use super::stream::{ConnectionPhase, EventStreams};
 use super::tls::{Tls, TlsError, TlsOptions, tls};
 use super::wire::{BodyKind, Reply};
-use crate::rest_client::STALE_HEADER;
+use crate::rest_client::{self, STALE_HEADER};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use matriarch_base::clock;
+use matriarch_base::helper::is_ours;
 use matriarch_core::cluster::{Facts, Moment, Revision};
 use matriarch_raft::Throttle;
+use matriarch_resolver::sockets;
 use matriarch_watch::{Awaited, Latest};
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -101,6 +103,8 @@ pub(super) struct Client {
     pub(super) address: IpAddr,
     /// The client is on this machine.
     pub(super) is_local: bool,
+    /// The client's and the API's end of a TCP connection.
+    pub(super) ends: Option<(SocketAddr, SocketAddr)>,
     /// The user id of a client of the unix socket: root or the daemon's user.
     pub(super) uid: Option<u32>,
     /// Subject of the verified client certificate.
@@ -114,6 +118,18 @@ impl Client {
             Some(uid) => format!("the unix socket (uid {uid})"),
             None => self.address.to_string(),
         }
+    }
+
+    /// Whether it is on this machine, and not known to be root or the daemon's user.
+    async fn is_other_user(&self) -> bool {
+        let Some((client, server)) = self.ends else {
+            return self.uid.is_none();
+        };
+        if !self.is_local && !rest_client::addresses().contains(&self.address) {
+            return false;
+        }
+        let user = tokio::task::spawn_blocking(move || sockets::client_user(client, server)).await;
+        !matches!(user, Ok(Ok(Some(uid))) if is_ours(uid))
     }
 
     /// The client as shown in the log: user name (verified or not), certificate subject, place.
@@ -424,6 +440,7 @@ impl ApiState {
         let caller = Caller {
             address: client.address,
             is_local: client.is_local && !is_proxied,
+            is_other_user: !access.identifies_callers() && client.is_other_user().await,
             certificate: client.certificate.is_some(),
             authorization,
         };

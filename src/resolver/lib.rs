@@ -2,6 +2,10 @@
 //!
 //! One task per process, [`refresh`], looks the names up in the background. A name that cannot be resolved keeps its addresses. Any
 //! other name is looked up by each connection, as usual.
+//!
+//! [`sockets`] resolves the other way for this machine: from an address to the user behind it.
+
+pub mod sockets;
 
 use matriarch_watch::Latest;
 use std::collections::{BTreeMap, BTreeSet};

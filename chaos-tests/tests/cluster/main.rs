@@ -63,6 +63,7 @@ mod site_switch;
 mod slot_faults;
 mod slots;
 mod standby_cluster;
+mod strangers;
 mod subscriber;
 mod switchover;
 mod synchronous;

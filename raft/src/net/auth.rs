@@ -17,9 +17,11 @@
 //! Two passwords may be valid at a time, so that they can be changed while the group runs. All pairs of them are tried
 //! at once. A caller that fails receives no answer; the reason is only logged.
 
+use std::net::ToSocketAddrs;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use hmac::{Hmac, KeyInit, Mac};
+use matriarch_resolver::sockets;
 use sha2::Sha256;
 use spake2::{Ed25519Group, Identity as Group, Password, Spake2};
 use tokio::net::TcpStream;
@@ -107,6 +109,37 @@ impl Credentials {
             .clone()
     }
 
+    /// Without a password and certificates, which is possible only on one machine, checks that the caller belongs to root, to this user,
+    /// or to the user who runs one of the partners.
+    pub(crate) async fn check_user(&self, tcp: &TcpStream) -> Result<(), Refusal> {
+        let secrets = self.secrets();
+        if !secrets.passwords.is_empty() || !secrets.tls.authorities.is_empty() {
+            return Ok(());
+        }
+        let (client, server) = (tcp.peer_addr()?, tcp.local_addr()?);
+        let is_admitted = move || -> std::io::Result<bool> {
+            let Some(uid) = sockets::client_user(client, server)? else {
+                return Err(std::io::ErrorKind::ConnectionReset.into());
+            };
+            if uid == 0 || uid == nix::unistd::geteuid().as_raw() {
+                return Ok(true);
+            }
+            let partners = secrets
+                .partners
+                .iter()
+                .flat_map(|it| it.to_socket_addrs())
+                .flatten();
+            let mut listeners = partners.flat_map(sockets::listeners).flatten();
+            Ok(listeners.any(|listener| listener.uid == uid))
+        };
+        let checked = tokio::task::spawn_blocking(is_admitted).await;
+        if checked.map_err(std::io::Error::from)?? {
+            Ok(())
+        } else {
+            Err(Refusal::OtherUser)
+        }
+    }
+
     /// Returns whether a connection of this edition may continue.
     pub(crate) fn is_current(&self, edition: u64) -> bool {
         self.secrets().edition == edition
@@ -159,6 +192,10 @@ pub(crate) enum Refusal {
     NotMember(String),
     #[error("password authentication failed. Hint: check raft.password on both nodes")]
     Password,
+    #[error(
+        "the peer belongs to another user of this machine. Hint: set the same raft.password on all nodes"
+    )]
+    OtherUser,
     #[error("{0}")]
     Rejected(&'static str),
     #[error("{0} has not joined a Raft group yet")]

@@ -171,6 +171,7 @@ fn log_refusal(node: &Node, from: IpAddr, why: &str) {
 
 async fn handshake(node: &Arc<Node>, tcp: TcpStream) -> Result<(Session, auth::Frames), auth::Refusal> {
     tcp.set_nodelay(true)?;
+    node.credentials.check_user(&tcp).await?;
     let (frames, hello) =
         auth::answer(&node.credentials, node.place.identity(), tcp, |h| node.accept(h)).await?;
     let peer = Peer {

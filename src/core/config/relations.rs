@@ -105,8 +105,8 @@ fn open_api(config: &Config) -> Option<String> {
     let (host, _) = units::address(&config.restapi.listen, None).ok()?;
     let is_open = config.restapi.is_open() && !units::is_loopback(&host);
     is_open.then(|| {
-        "restapi: requests that modify the cluster are accepted only from this host. \
-         Hint: set restapi.authentication to accept them from other hosts"
+        "restapi: requests that modify the cluster are accepted only from root and the daemon's user on this host. \
+         Hint: set restapi.authentication to accept them from others"
             .to_owned()
     })
 }

@@ -1,12 +1,10 @@
 //! Finds the process that occupies the port or the socket of the local server, through /proc; blocking.
 
 use crate::Postmaster;
+use matriarch_resolver::sockets;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::path::Path;
-
-/// The state `LISTEN` in /proc/net/tcp.
-const LISTENS: &str = "0A";
 
 impl Postmaster {
     /// Names the process that prevents this server from listening and adds a hint.
@@ -96,32 +94,10 @@ fn wanted(addresses: &str) -> Vec<IpAddr> {
 
 /// The inodes of listening sockets that conflict with one of these addresses.
 fn listening(wanted: &[IpAddr], port: u16) -> BTreeSet<u64> {
-    let text = |name: &str| std::fs::read_to_string(name).unwrap_or_default();
-    let tables = text("/proc/self/net/tcp") + &text("/proc/self/net/tcp6");
-    let listener = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let (ip, on) = fields.nth(1)?.split_once(':')?;
-        let is_it = fields.nth(1)? == LISTENS && u16::from_str_radix(on, 16).ok()? == port;
-        let ip = address(ip)?;
-        let clash = |ours: &IpAddr| ours.is_unspecified() || ip.is_unspecified() || *ours == ip;
-        let inode = fields.nth(5)?.parse().ok()?;
-        (is_it && wanted.iter().any(clash)).then_some(inode)
-    };
-    tables.lines().filter_map(listener).collect()
-}
-
-/// Parses an address from /proc/net/tcp: words of four bytes in native byte order.
-fn address(hex: &str) -> Option<IpAddr> {
-    let word = |at: usize| Some(u32::from_str_radix(hex.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    if hex.len() == 8 {
-        return Some(Ipv4Addr::from(word(0)?).into());
-    }
-    let mut bytes = [0; 16];
-    for (part, at) in bytes.chunks_exact_mut(4).zip([0, 8, 16, 24]) {
-        part.copy_from_slice(&word(at)?);
-    }
-    let ip = Ipv6Addr::from(bytes);
-    Some(ip.to_ipv4_mapped().map_or(ip.into(), IpAddr::V4))
+    let found = wanted
+        .iter()
+        .flat_map(|ip| sockets::listeners((*ip, port).into()).unwrap_or_default());
+    found.map(|socket| socket.inode).collect()
 }
 
 /// The processes that hold one of these sockets open.
@@ -167,16 +143,5 @@ mod tests {
         std::fs::write(&lock, format!("{}\n/data\n", std::process::id())).unwrap();
         let message = taken("127.0.0.2", port, Some(dir.path()), dir.path()).unwrap();
         assert!(message.starts_with("socket "), "{message}");
-    }
-
-    #[test]
-    fn addresses_are_parsed_from_the_proc_net_format() {
-        let v6 = "0000000000000000FFFF00000100007F";
-        assert_eq!(address("0100007F"), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(address(v6), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(
-            address("00000000000000000000000001000000"),
-            Some(Ipv6Addr::LOCALHOST.into())
-        );
     }
 }

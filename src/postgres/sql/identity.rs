@@ -1,12 +1,18 @@
 //! Verifies that the server that answers at the configured address runs in this node's data directory.
 //!
 //! Another server may use the port or the socket: the distribution's own, or one that was started by hand. Matriarch must
-//! not act on it. Over the socket, the kernel names the postmaster before any byte is sent. Over TCP, the backend must be a
-//! child of the local postmaster, which costs one query. `postmaster.pid` in the data directory names the local postmaster;
+//! not act on it. Over the socket, the kernel names the postmaster before any byte is sent. Over TCP, it names the user who
+//! listens, and the backend must then be a child of the local postmaster, which costs one query.
+//! `postmaster.pid` in the data directory names the local postmaster;
 //! PostgreSQL exits when that file no longer names it.
 
 use crate::files::{self, is_same_path};
 use crate::server::processes::stat;
+use matriarch_base::helper::is_ours;
+use matriarch_resolver::sockets;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tokio::net::UnixStream;
@@ -34,6 +40,23 @@ async fn first_number<T: FromStr>(path: PathBuf) -> Option<T> {
 /// The process that listens on the socket; `None` if the kernel cannot name it here (another PID namespace).
 pub(crate) fn listener(stream: &UnixStream) -> Option<i32> {
     stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0)
+}
+
+/// Whether only root, the daemon's user or the owner of the data directory listens at this address. While the server is down, any other
+/// user could listen there, and ask for the superuser's password.
+pub(super) async fn has_own_listener(at: SocketAddr, data_dir: &Path) -> io::Result<bool> {
+    let data_dir = data_dir.to_owned();
+    let check = move || {
+        let owner = data_dir.metadata().ok().map(|meta| meta.uid());
+        let found = sockets::listeners(at)?;
+        let is_own = |socket: &sockets::Socket| is_ours(socket.uid) || Some(socket.uid) == owner;
+        if found.is_empty() {
+            // It has stopped listening since the connection was made.
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        Ok(found.iter().all(is_own))
+    };
+    tokio::task::spawn_blocking(check).await?
 }
 
 /// Checks that the backend of this connection is a child of `postmaster`. The error names the other server.

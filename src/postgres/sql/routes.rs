@@ -92,8 +92,8 @@ impl Route {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// Connects to a database of the server that runs in `data_dir`. Another server that answers receives nothing but, over TCP, the
-    /// login and one query.
+    /// Connects to a database of the server that runs in `data_dir`. Another server that answers receives nothing but, over TCP and if it
+    /// belongs to a user who could read the node file anyway, the login and one query.
     pub(super) async fn connect(
         &self,
         data_dir: &Path,
@@ -121,7 +121,7 @@ impl Route {
             }
             (startup.log_in(stream).await?, listener.is_some())
         } else {
-            (Box::pin(self.connect_tcp(&startup)).await?, false)
+            (Box::pin(self.connect_tcp(&startup, data_dir)).await?, false)
         };
         if !is_verified {
             let proof = identity::verify_server(&connection, postmaster, data_dir).await;
@@ -131,12 +131,19 @@ impl Route {
         Ok(connection)
     }
 
-    async fn connect_tcp(&self, startup: &Startup<'_>) -> Result<Connection, ConnectError> {
+    async fn connect_tcp(&self, startup: &Startup<'_>, data_dir: &Path) -> Result<Connection, ConnectError> {
         let tls = self.tls.clone().transpose()?;
         let connecting = TcpStream::connect((self.host.as_str(), self.port));
         let connected = tokio::time::timeout(PROBE_TIMEOUT, connecting).await;
         let mut stream = connected.map_err(|_| "connection timed out".to_owned())??;
         stream.set_nodelay(true)?;
+        if !identity::has_own_listener(stream.peer_addr()?, data_dir).await? {
+            return Err(ConnectError {
+                why: OtherServer(None).text(data_dir),
+                other_server: true,
+                code: None,
+            });
+        }
         let Some(mut tls) = tls else {
             return startup.log_in(stream).await;
         };

@@ -1,0 +1,74 @@
+//! A node file without passwords or TLS lets no stranger in, and gives none a password.
+
+use crate::RETURN_S;
+use matriarch_base::sys::as_file_user;
+use matriarch_chaos::addresses::POSTGRES_PORT;
+use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain, skipped};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+
+const NOBODY: u32 = 65_534;
+
+fn socket_of_nobody() -> TcpSocket {
+    as_file_user(NOBODY, NOBODY, || TcpSocket::new_v4().unwrap())
+}
+
+async fn request(socket: TcpSocket, to: SocketAddr, head: &str, body: &str) -> String {
+    let mut stream = socket.connect(to).await.unwrap();
+    let length = body.len();
+    let text = format!("{head}\r\nHost: {to}\r\nContent-Length: {length}\r\n\r\n{body}");
+    stream.write_all(text.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_user_of_the_machine_changes_nothing_and_gets_no_password() {
+    const CALLBACK: &str = r#"{"postgresql": {"callbacks": {"on_reload": "/bin/true hunter2"}}}"#;
+    if !nix::unistd::geteuid().is_root() {
+        skipped!("needs root");
+        return;
+    }
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    let ip = cluster.nodes[0].ip;
+    let [a, b, c, _] = ip.octets();
+    let taken = Ipv4Addr::new(a, b, c, 200);
+    let socket = socket_of_nobody();
+    socket.bind((taken, POSTGRES_PORT).into()).unwrap();
+    let listener = socket.listen(16).unwrap();
+    cluster.edit_files(|text| {
+        let listen = format!("{ip}:{POSTGRES_PORT}");
+        text.replacen(&format!("  password: {PASSWORD}\n"), "", 1)
+            .replacen(&listen, &format!("{taken},{listen}"), 1)
+    });
+    cluster.nodes[0].start();
+    cluster.await_converged(STARTUP_S).await;
+    let node = &cluster.nodes[0];
+    let api = node.rest_addr().into();
+    let refusal = request(socket_of_nobody(), api, "PATCH /config HTTP/1.1", CALLBACK).await;
+    assert!(
+        refusal.contains("only from root and the daemon's user"),
+        "{refusal}"
+    );
+    assert!(!cluster.get_latest(0, "/config").await.contains("on_reload"));
+    cluster.configure(0, CALLBACK).await;
+    let masked = request(socket_of_nobody(), api, "GET /config HTTP/1.1", "").await;
+    assert!(
+        masked.contains("on_reload") && !masked.contains("hunter2"),
+        "{masked}"
+    );
+
+    let _peer = socket_of_nobody().connect(node.peer_addr().into()).await.unwrap();
+    let is_refused = async || node.log().contains("the peer belongs to another user");
+    cluster.until("the peer port refuses", RETURN_S, is_refused).await;
+
+    // Without its Unix socket, the daemon turns to the first address, on which the server could not listen.
+    std::fs::remove_file(node.dir.join(format!("socket/.s.PGSQL.{POSTGRES_PORT}"))).unwrap();
+    let accepted = tokio::time::timeout(Duration::from_secs(RETURN_S), listener.accept()).await;
+    let (mut stream, _) = accepted.expect("the daemon connects").unwrap();
+    assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "it has begun a login");
+}
