@@ -90,13 +90,15 @@ fn default_socket_dir() -> std::path::PathBuf {
 
 /// What PostgreSQL's binaries and files need of a node file and the shared settings.
 pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) -> postgres::Setup {
+    // Without a password, only the socket identifies the daemon.
+    let needs_socket = section.use_unix_socket || section.auth.superuser.password.is_none();
     let socket = section
         .parameters
         .get("unix_socket_directories")
         .or(shared.socket_directories.as_ref())
         .and_then(|dirs| dirs.split(',').map(str::trim).find(|dir| dir.starts_with('/')))
         .map(Into::into)
-        .or_else(|| section.use_unix_socket.then(default_socket_dir));
+        .or_else(|| needs_socket.then(default_socket_dir));
     postgres::Setup {
         data_dir: section.data_dir.clone(),
         config_dir: section.config_dir.clone(),

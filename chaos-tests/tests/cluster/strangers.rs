@@ -72,3 +72,36 @@ async fn another_user_of_the_machine_changes_nothing_and_gets_no_password() {
     let (mut stream, _) = accepted.expect("the daemon connects").unwrap();
     assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0, "it has begun a login");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_without_a_superuser_password_trusts_nobody() {
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    // No user of the machine has the name of this superuser.
+    cluster.edit_files(|text| {
+        text.replace(
+            &format!("username: postgres\n      password: {PASSWORD}"),
+            "username: Admin",
+        )
+        .replace("  - local all all trust\n", "")
+    });
+    cluster.nodes[0].start();
+    cluster.await_primary(STARTUP_S, |_| true).await;
+    let node = &cluster.nodes[0];
+    let socket = node.dir.join("socket");
+    let log_in = |role: &str| {
+        let target = format!(
+            "host={} port={POSTGRES_PORT} dbname=postgres user={role}",
+            socket.display()
+        );
+        let methods = "SELECT string_agg(DISTINCT auth_method, ' ') FROM pg_hba_file_rules";
+        plain::run_in(
+            &plain::bin_dir(),
+            "psql",
+            &["-XAtw", "-c", methods, &target],
+            &socket,
+        )
+    };
+    assert_eq!(log_in("Admin").unwrap().trim(), "peer scram-sha-256");
+    let refusal = log_in("replicator").unwrap_err();
+    assert!(refusal.contains("Peer authentication failed"), "{refusal}");
+}

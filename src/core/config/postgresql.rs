@@ -54,14 +54,14 @@ section! {
     /// The PostgreSQL roles that Matriarch uses.
     auth: Authentication = authentication(reader);
 
-    ["use_unix_socket", Flag, Default("false"), "Whether local connections use the Unix-domain socket instead of TCP."]
+    ["use_unix_socket", Flag, Default("false"), "Whether local connections use the Unix-domain socket instead of TCP. They also do if the superuser has no password."]
     use_unix_socket: bool = reader.flag(key);
 
     { other("postgresql.use_unix_socket_repl", Any, Ignored("postgresql.use_unix_socket applies to all local connections")) };
 
     // Read above, as `auth`.
     ["authentication.superuser|replication|rewind.username", Text, Required("postgres"), "Role name. superuser is used for administration, replication for streaming, and rewind for pg_rewind (default: the superuser). The roles are created at bootstrap."];
-    ["authentication.superuser|replication|rewind.password", Secret, Optional("a-secret"), "Password of the role. If not set, the server must accept the role without one, for example by trust or certificate authentication."];
+    ["authentication.superuser|replication|rewind.password", Secret, Optional("a-secret"), "Password of the role. If not set, the server must accept the role without one, for example by peer or certificate authentication."];
     ["authentication.superuser|replication|rewind.sslmode", Choice(SSLMODES), Optional("prefer"), "libpq's sslmode."];
     ["authentication.superuser|replication|rewind.sslkey", Pem(PrivateKey), Optional("/etc/matriarch/pg.key"), "Private key of the client certificate."];
     ["authentication.superuser|replication|rewind.sslpassword", Secret, Optional("key-secret"), "Password of the private key."];

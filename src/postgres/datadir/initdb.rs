@@ -3,6 +3,8 @@
 use crate::files::Temporary;
 use crate::run::Program;
 use crate::{DataDir, NewData, PostgresError, files};
+use nix::unistd::{Uid, User, geteuid};
+use std::path::Path;
 use std::time::Duration;
 
 /// Long enough for a slow disk to flush a few thousand files.
@@ -45,24 +47,15 @@ impl NewData {
             option.push(path);
             program = program.arg(option);
         }
-        // Without a password, the superuser connects through the Unix socket, or over TCP from this machine if there is
-        // none.
-        let local = if secret.is_some() {
-            "scram-sha-256"
-        } else {
-            "trust"
-        };
-        let host = match (&secret, &setup.unix_socket_dir) {
-            (None, None) => "trust",
-            _ => "scram-sha-256",
-        };
+        // Without a password, the superuser connects through the Unix socket.
+        let local = if secret.is_some() { "scram-sha-256" } else { "peer" };
         let has_option = |name: &str| {
             options
                 .iter()
                 .any(|option| option == name || option.starts_with(&format!("{name}=")))
         };
         if !has_option("--auth") {
-            for (name, value) in [("--auth-local", local), ("--auth-host", host)] {
+            for (name, value) in [("--auth-local", local), ("--auth-host", "scram-sha-256")] {
                 if !has_option(name) {
                     program = program.arg(format!("{name}={value}"));
                 }
@@ -70,6 +63,9 @@ impl NewData {
         }
         let program = program.args(layout.options);
         self.postgres.binaries().run(program).await?;
+        if secret.is_none() && !has_option("--auth") && !has_option("--auth-local") {
+            self.admit_owner(&dir)?;
+        }
         external_dirs.install(&dir)?;
         if in_place {
             self.staging().become_data_dir()?;
@@ -81,5 +77,27 @@ impl NewData {
                 "it exited successfully, but did not create a usable data directory".to_owned(),
             )),
         }
+    }
+
+    /// Lets the user who runs PostgreSQL log in as the superuser by `peer` authentication, if their names differ.
+    fn admit_owner(&self, dir: &Path) -> Result<(), PostgresError> {
+        let role = &self.postgres.setup().superuser.username;
+        let uid = self.postgres.owner_uid().map_or_else(geteuid, Uid::from_raw);
+        let user = User::from_uid(uid).ok().flatten().map(|user| user.name);
+        let Some(user) = user.filter(|user| user != role) else {
+            return Ok(());
+        };
+        for (name, line) in [
+            (
+                "pg_hba.conf",
+                format!("local all \"{role}\" peer map=matriarch\n"),
+            ),
+            ("pg_ident.conf", format!("matriarch \"{user}\" \"{role}\"\n")),
+        ] {
+            let path = dir.join(name);
+            let rest = files::read_bytes(&path)?.unwrap_or_default();
+            files::replace(&path, [line.into_bytes(), rest].concat(), self.postgres.owner())?;
+        }
+        Ok(())
     }
 }

@@ -164,7 +164,6 @@ bootstrap:
   - encoding: UTF8
   - data-checksums
   pg_hba:
-  - local all all trust
   - host all all 127.0.0.0/8 scram-sha-256
   - host replication all 127.0.0.0/8 scram-sha-256
 postgresql:
