@@ -168,6 +168,8 @@ restapi:
     #username: operator
     # Password of this user. During rotation, set it to a list of the old and the new password; both are accepted.
     #password: api-secret
+  # Whether the password is accepted from other hosts without TLS. Anyone who captures that traffic learns the password.
+  allow_plain_http: false
   # Server certificate (PEM). Setting it enables TLS for the REST API.
   #certfile: /etc/matriarch/api.crt
   # Private key (PEM) of the certificate. Default: read from certfile.
@@ -230,13 +232,15 @@ postgresql:
   #pgpass: /var/lib/postgresql/pgpass-node1
   # Database that Matriarch connects to.
   database: postgres
-  # Whether local connections use the Unix-domain socket instead of TCP.
+  # Whether the replication and rewind roles may log in with a password on other hosts although they neither verify the server's certificate nor require channel binding. Whoever answers at a member's address can then obtain the passwords.
+  allow_unverified_servers: false
+  # Whether local connections use the Unix-domain socket instead of TCP. They also do if the superuser has no password.
   use_unix_socket: false
   authentication:
     superuser:
       # Role name. superuser is used for administration, replication for streaming, and rewind for pg_rewind (default: the superuser). The roles are created at bootstrap.
       username: postgres
-      # Password of the role. If not set, the server must accept the role without one, for example by trust or certificate authentication. Also applies to: replication, rewind.
+      # Password of the role. If not set, the server must accept the role without one, for example by peer or certificate authentication. Also applies to: replication, rewind.
       #password: a-secret
       # libpq's sslmode. Also applies to: replication, rewind.
       #sslmode: prefer

@@ -10,13 +10,21 @@ use tokio::sync::watch;
 pub struct Renewal {
     env: BTreeMap<String, String>,
     publish: watch::Sender<Arc<Config>>,
+    /// The keys of the [exposures](Loaded::exposures) with which the daemon has started.
+    exposed: Vec<String>,
 }
 
 impl Renewal {
     /// Starts with the configuration that the daemon was started with.
     pub fn new(config: Arc<Config>, env: BTreeMap<String, String>) -> Self {
+        let exposures = load(&config.path, &env).map_or(Vec::new(), |loaded| loaded.exposures);
+        let exposed = exposures.into_iter().map(|it| it.key).collect();
         let (publish, _) = watch::channel(config);
-        Self { env, publish }
+        Self {
+            env,
+            publish,
+            exposed,
+        }
     }
 
     /// Subscribes to every reload, even if nothing changed: PostgreSQL's configuration files are written again then.
@@ -44,10 +52,13 @@ impl Renewal {
     /// Reads the file without applying it.
     ///
     /// # Errors
-    /// All problems in the file.
+    /// All problems in the file, or the settings that would newly expose a password.
     pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
         let path = self.publish.latest().path.clone();
-        load(&path, &self.env)
+        let loaded = load(&path, &self.env)?;
+        let mut new = loaded.exposures.clone();
+        new.retain(|it| !self.exposed.contains(&it.key));
+        if new.is_empty() { Ok(loaded) } else { Err(new) }
     }
 
     /// `ctl:` of the file, with what `restapi:` says in its place: how this node calls others. `None` if the file is invalid.

@@ -247,6 +247,10 @@ impl NodeFileInputs<'_> {
                 .replace("{ip}", &ip.to_string())
                 .replace("{dir}", &dir.to_string())
         );
+        if self.options.network != LOOPBACK {
+            // These servers have no TLS.
+            text = text.replacen('\n', "\n  allow_unverified_servers: true\n", 1);
+        }
         for (role, user) in [
             ("superuser", "postgres"),
             ("replication", "replicator"),

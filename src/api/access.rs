@@ -24,6 +24,10 @@ const LOCAL_ONLY: &str = "requests that make changes are accepted only from the 
 const OWN_USERS_ONLY: &str = "requests that make changes are accepted without a password only from root and the daemon's \
     user. Hint: use sudo, or set restapi.authentication";
 
+/// The refusal sent to remote callers when the password would be, or has been, sent without TLS.
+const NEEDS_TLS: &str = "the password is accepted from other hosts only over TLS. Hint: set restapi.certfile, or \
+    restapi.allow_plain_http: true";
+
 /// The requirements for callers of unsafe methods.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -34,6 +38,8 @@ pub struct Access {
     /// A client certificate is required.
     certificate: bool,
     credentials: Option<Credentials>,
+    /// Connections are not encrypted, and the node file does not allow a password on them.
+    is_password_local: bool,
 }
 
 /// The caller of an unsafe method.
@@ -62,6 +68,7 @@ impl Access {
             members: rest.allowlist_include_members,
             certificate: rest.requires_certificate(),
             credentials: rest.required_login().cloned(),
+            is_password_local: rest.tls.is_none() && !rest.allow_plain_http,
         }
     }
 
@@ -82,6 +89,14 @@ impl Access {
     /// Whether callers prove who they are. An address alone does not: all users of a machine share it.
     pub(super) fn identifies_callers(&self) -> bool {
         self.certificate || self.credentials.is_some()
+    }
+
+    /// Checks that another host may send the password to the endpoint `segment`. `/failsafe` is exempt, because a primary depends on it.
+    pub(super) fn check_transport(&self, segment: &str) -> Result<(), Reply> {
+        if self.credentials.is_some() && self.is_password_local && segment != "failsafe" {
+            return Err(Reply::message(StatusCode::FORBIDDEN, NEEDS_TLS));
+        }
+        Ok(())
     }
 
     /// Whether a password is required.
@@ -267,6 +282,23 @@ mod tests {
                 "{refused}"
             );
         }
+    }
+
+    #[test]
+    fn a_password_is_accepted_from_other_hosts_only_over_tls_or_with_consent() {
+        let login = Credentials {
+            username: "op".to_owned(),
+            password: Secret::new("mine"),
+            other: None,
+        };
+        let mut api = rest(Some(login), &[]);
+        assert_eq!(
+            Access::new(&api).check_transport("config").unwrap_err().body,
+            NEEDS_TLS
+        );
+        assert!(Access::new(&api).check_transport("failsafe").is_ok());
+        api.allow_plain_http = true;
+        assert!(Access::new(&api).check_transport("config").is_ok());
     }
 
     #[test]

@@ -428,6 +428,9 @@ impl ApiState {
         let authorization = headers.get(header::AUTHORIZATION);
         let authorization = authorization.map(|value| value.to_str().unwrap_or_default());
         let access = self.settings.latest().access.clone();
+        if !client.is_local {
+            access.check_transport(segment)?;
+        }
         let checks_password = authorization.is_some() && access.requires_password();
         let _turn = if checks_password {
             let why =

@@ -495,6 +495,7 @@ pub(super) fn rest(authentication: Option<Credentials>, allowed: &[&str]) -> Res
         listen: String::new(),
         connect_address: String::new(),
         authentication,
+        allow_plain_http: false,
         tls: None,
         http_extra_headers: Default::default(),
         https_extra_headers: Default::default(),

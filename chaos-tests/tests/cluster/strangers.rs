@@ -105,3 +105,47 @@ async fn a_cluster_without_a_superuser_password_trusts_nobody() {
     let refusal = log_in("replicator").unwrap_err();
     assert!(refusal.contains("Peer authentication failed"), "{refusal}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exposed_passwords_stop_a_new_node_and_a_check_but_no_cluster() {
+    const REASONS: [&str; 2] = [
+        "restapi.authentication.password: still has the value of an example",
+        "postgresql.allow_unverified_servers: is not set",
+    ];
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    let file = cluster.nodes[0].file();
+    let safe = std::fs::read_to_string(&file).unwrap();
+    // No standby cluster is configured, so nothing connects to that host.
+    let exposed = safe
+        .replace(
+            "\npostgresql:\n",
+            "\npostgresql:\n  upstream_hosts: [db.invalid]\n",
+        )
+        .replace(
+            "restapi:\n",
+            "restapi:\n  authentication: {username: op, password: change-me}\n",
+        );
+    let assert_named = |text: &str| assert!(REASONS.iter().all(|why| text.contains(why)), "{text}");
+    std::fs::write(&file, &exposed).unwrap();
+    cluster.nodes[0].start();
+    assert!(!cluster.nodes[0].await_exit().await.success());
+    assert_named(&cluster.nodes[0].log());
+
+    std::fs::write(&file, &safe).unwrap();
+    cluster.nodes[0].start();
+    cluster.await_converged(STARTUP_S).await;
+    std::fs::write(&file, &exposed).unwrap();
+    assert_named(&cluster.nodes[0].try_command("reload --force").await.1);
+    let (code, output) = crate::matriarch(&["check", file.to_str().unwrap()]).await;
+    assert_eq!(code, 1, "{output}");
+    assert_named(&output);
+
+    // As after an update from a release that has accepted the file.
+    cluster.nodes[0].kill_all();
+    let before = cluster.nodes[0].log().len();
+    cluster.nodes[0].start();
+    cluster.await_converged(RETURN_S).await;
+    assert_named(&cluster.nodes[0].log_since(before));
+    let output = cluster.nodes[0].command("reload --force").await;
+    assert!(!output.contains(REASONS[0]), "{output}");
+}

@@ -75,6 +75,9 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             machine(&mut findings, &loaded.config);
             super::check_cluster::versions(&mut findings, &loaded.config, env);
             super::check_proxy::login(&mut findings, &loaded.config, env);
+            findings
+                .errors
+                .extend(loaded.exposures.iter().map(Problem::to_string));
         }
     }
     findings
@@ -336,24 +339,12 @@ fn is_world_readable(file: &Path) -> bool {
         .is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0)
 }
 
-/// Warns if every user can read a node file with passwords, and about placeholders such as those of our examples.
+/// Warns if every user can read a node file with passwords.
 fn secrets(findings: &mut Findings, file: &Path, secrets: &[(String, Vec<Secret>)]) {
     if !secrets.is_empty() && is_world_readable(file) {
         let path = file.display();
         findings.warnings.push(format!(
             "{path} contains passwords and is world-readable. Hint: chmod o-rwx {path}"
-        ));
-    }
-    for (key, values) in secrets {
-        let defect = if values.iter().any(|secret| secret.reveal() == config::STARS) {
-            "is the masked value printed by --print"
-        } else if values.iter().any(Secret::is_example) {
-            "is still a change-me placeholder"
-        } else {
-            continue;
-        };
-        findings.warnings.push(format!(
-            "{key}: {defect}. Hint: set your own secret, identical on every node"
         ));
     }
 }
@@ -596,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn example_passwords_cause_a_warning() {
+    fn example_passwords_are_errors() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(dir.path(), "database: postgres");
         let text = std::fs::read_to_string(&file).unwrap();
@@ -607,11 +598,11 @@ mod tests {
         let (output, code) = check(&file, &BTreeMap::new());
         for key in ["raft.password", "postgresql.authentication.replication.password"] {
             assert!(
-                output.contains(&format!("warning: {key}: is still a change-me")),
+                output.contains(&format!("{key}: still has the value of an example")),
                 "{output}"
             );
         }
-        assert_eq!((code, output.matches("change-me").count()), (0, 2), "{output}");
+        assert_eq!((code, output.matches("error: ").count()), (1, 2), "{output}");
     }
 
     #[test]

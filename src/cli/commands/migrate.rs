@@ -10,7 +10,7 @@ use nix::unistd::{Uid, User, geteuid};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{DirBuilder, File, Permissions};
-use std::io::Write as _;
+use std::io::{IsTerminal, Write as _};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
@@ -31,6 +31,12 @@ pub struct Migrate {
     /// Change ttl to this many seconds
     #[arg(long, value_name = "SECONDS")]
     ttl: Option<f64>,
+    /// Keep accepting the REST API's password from other hosts without TLS
+    #[arg(long)]
+    allow_plain_http: bool,
+    /// Keep giving PostgreSQL's passwords to servers whose identity is not verified
+    #[arg(long)]
+    allow_unverified_servers: bool,
 }
 
 impl Migrate {
@@ -40,10 +46,26 @@ impl Migrate {
         env: &BTreeMap<String, String>,
         console: &mut Console<'_>,
     ) -> Result<u8, CliError> {
-        let wishes = MigrationOptions {
+        let mut wishes = MigrationOptions {
+            allowed: Vec::new(),
             partners: self.partners,
             ttl: self.ttl.map(|ttl| ttl.to_string()),
         };
+        let undecided = config::migration(&self.file, env, &wishes)?.refused;
+        // Without --output, standard output is the file.
+        let may_ask = self.output.is_some() && console.is_terminal && std::io::stdin().is_terminal();
+        for (key, is_allowed) in [
+            (config::ALLOW_PLAIN_HTTP, self.allow_plain_http),
+            (config::ALLOW_UNVERIFIED_SERVERS, self.allow_unverified_servers),
+        ] {
+            let Some(problem) = undecided.iter().find(|problem| problem.key == key) else {
+                continue;
+            };
+            let question = format!("{key} {}.\nSet it to true?", problem.message);
+            if is_allowed || may_ask && console.confirm(&question)? {
+                wishes.allowed.push(key);
+            }
+        }
         let mut done = config::migration(&self.file, env, &wishes)?;
         done.to_do.extend(super::migrate_vip::to_do(Path::new("/")));
         let report = report(&self.file, &done);
@@ -236,6 +258,7 @@ mod tests {
                 MigrationOptions {
                     partners: vec!["10.2.0.2".into(), "10.2.0.3:2223".into()],
                     ttl: Some("3".into()),
+                    allowed: vec![config::ALLOW_UNVERIFIED_SERVERS],
                 },
             ),
             ("refused", MigrationOptions::default()),
@@ -278,11 +301,9 @@ mod tests {
             let made = own.path().join("node.yml");
             let whole = format!("{}\n{}", commented(&report(&file, &done)), done.text);
             std::fs::write(&made, whole.replace("change-me", "secret")).unwrap();
-            let left = config::load_all(&made, &env).1;
-            let refused = done
-                .refused
-                .iter()
-                .filter(|why| !why.message.contains("change-me"));
+            let (loaded, mut left) = config::load_all(&made, &env);
+            left.extend(loaded.into_iter().flat_map(|loaded| loaded.exposures));
+            let refused = done.refused.iter().filter(|why| why.key != "raft.password");
             assert_eq!(left.len(), refused.count(), "{name}: {left:?}");
         }
     }
@@ -290,7 +311,10 @@ mod tests {
     /// Every input is kept, and the output is a valid node file.
     #[test]
     fn the_migration_output_is_a_valid_node_file() {
-        let wishes = MigrationOptions::default();
+        let wishes = MigrationOptions {
+            allowed: vec![config::ALLOW_PLAIN_HTTP, config::ALLOW_UNVERIFIED_SERVERS],
+            ..MigrationOptions::default()
+        };
         let (shown, done) = migrated("etcd3.yml", &wishes);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.yml");
@@ -302,6 +326,7 @@ mod tests {
             loaded.config.raft.partner_addrs,
             ["10.1.0.12:2222", "10.1.0.13:2222"]
         );
+        assert_eq!(loaded.exposures, []);
         // A second run finds the section and adds nothing.
         let again = config::migration(&file, &BTreeMap::new(), &wishes).unwrap();
         assert_eq!(again.added, None);

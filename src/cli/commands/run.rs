@@ -3,6 +3,7 @@
 use crate::cli::error::CliError;
 use crate::daemon;
 use crate::log::Logging;
+use crate::node::PostgresOps;
 use clap::Args;
 use matriarch_core::config::{self, Config};
 use std::collections::BTreeMap;
@@ -36,7 +37,13 @@ impl Run {
         if self.witness {
             loaded.config.postgresql = None;
         }
+        if !loaded.exposures.is_empty() && !has_run(&loaded.config) {
+            return Err(loaded.exposures.into());
+        }
         let journal = Logging::start(&loaded.config.log).map_err(CliError::Journal)?;
+        for exposure in &loaded.exposures {
+            tracing::error!("{exposure}");
+        }
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
@@ -60,6 +67,16 @@ impl Run {
         journal.flush();
         outcome
     }
+}
+
+/// Whether a daemon has run this node before. It then starts with settings that only a later release refuses.
+fn has_run(config: &Config) -> bool {
+    let is_new = match std::fs::read_dir(&config.raft.data_dir) {
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")),
+        Err(why) => why.kind() == std::io::ErrorKind::NotFound,
+    };
+    let has_data = |section| PostgresOps::check(config, section).is_ok_and(|it| it.data().has_marker());
+    !is_new || config.postgresql.as_ref().is_some_and(has_data)
 }
 
 /// Raises this thread's priority as far as permitted. Child processes, PostgreSQL above all, start with the normal one.

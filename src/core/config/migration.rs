@@ -1,7 +1,7 @@
 //! Converts a node file of Patroni into one for Matriarch, and reports what changes.
 //!
 //! The text is kept as it was written, comments included (only CRLF becomes LF): keys without effect do no harm, and keeping them simplifies a rollback. Only the missing
-//! section `raft:` is added and, if requested, the `ttl` changed.
+//! section `raft:` is added, with what the operator has chosen.
 
 use super::keys::{self, PEER_PORT, Support};
 use super::migration_effects::changed_effects;
@@ -9,7 +9,7 @@ use super::problem::Problem;
 use super::raft::{guess_host, store_peers};
 use super::reader::Reader;
 use super::value::{Node, Value};
-use super::{Config, bootstrap, node_file, notes, settings, sources, units};
+use super::{Config, bootstrap, exposure, node_file, notes, settings, sources, units};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -24,6 +24,8 @@ pub struct MigrationOptions {
     pub partners: Vec<String>,
     /// A new `ttl` for `bootstrap.dcs`, as it is to be written.
     pub ttl: Option<String>,
+    /// The keys to set to true, such as [`ALLOW_PLAIN_HTTP`](super::ALLOW_PLAIN_HTTP).
+    pub allowed: Vec<&'static str>,
 }
 
 /// The result of a migration.
@@ -66,6 +68,10 @@ pub fn migration(
         ..Migration::default()
     };
     done.text = with_ttl(&mut done, text, &before.root, options);
+    for key in &options.allowed {
+        let root = sources::parsed(path, &done.text, env)?.root;
+        allow(&mut done, &root, key);
+    }
     add_raft(&mut done, &before.root, options);
     let mut after = sources::parsed(path, &done.text, env)?;
     let unread = sources::secrets(&mut after.root, env);
@@ -73,8 +79,9 @@ pub fn migration(
     reader.warnings = after.warnings;
     reader.problems = unread;
     let mut config = node_file::read(&mut reader, path, env);
+    let exposures = exposure::exposures(&mut reader, &config);
     done.without_effect = reader.warnings;
-    done.refused = reader.problems;
+    done.refused = [reader.problems, exposures].concat();
     let kept = read_patroni_config(&mut config);
     let dcs = serde_json::from_str(&config.bootstrap.dcs).unwrap_or_default();
     for (key, how) in changed_effects(&config, &dcs) {
@@ -188,6 +195,16 @@ fn with_ttl(done: &mut Migration, text: String, root: &Node, options: &Migration
         done.to_do.push(format!("line {line}: set `ttl: {ttl}`"));
     }
     changed
+}
+
+/// Sets a key of a top-level section to true.
+fn allow(done: &mut Migration, root: &Node, key: &str) {
+    let (section, name) = key.split_once('.').unwrap_or_default();
+    let node = root.at(section).filter(|node| !node.has_key(name));
+    match node.and_then(|node| with_first_line(&done.text, node, &format!("{name}: true"))) {
+        Some(text) => done.text = text,
+        None => done.to_do.push(format!("set `{name}: true` under {section}")),
+    }
 }
 
 /// The text before and after the key `ttl:` in a line, which may have other keys with that suffix, such as `maximum_ttl`.

@@ -37,6 +37,7 @@ mod bootstrap;
 mod ciphers;
 mod commands;
 mod effective;
+mod exposure;
 mod gucs;
 mod ignored_slots;
 mod key_check;
@@ -88,6 +89,7 @@ pub use commands::{changed_commands, without_commands};
 pub use effective::{
     APPLY_DELAY, Effective, SYNCHRONIZES_SLOTS, delays_replay, effective, overridden_settings,
 };
+pub use exposure::{ALLOW_PLAIN_HTTP, ALLOW_UNVERIFIED_SERVERS};
 pub use gucs::is_unknown_to;
 pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 pub use log::Log;
@@ -130,6 +132,8 @@ pub struct Loaded {
     pub config: Config,
     /// One line for each warning.
     pub warnings: Vec<String>,
+    /// The settings that expose a password. Only a node that has run with them may use them.
+    pub exposures: Vec<Problem>,
     /// The configuration as written, environment included, with secrets masked.
     pub shown: serde_json::Value,
     /// The secrets that are set, each with its key.
@@ -168,6 +172,7 @@ pub fn load_all(path: &Path, env: &BTreeMap<String, String>) -> (Option<Loaded>,
     let config = node_file::read(&mut reader, path, env);
     let warnings = reader.warnings.iter().map(ToString::to_string).collect();
     let loaded = Loaded {
+        exposures: exposure::exposures(&mut reader, &config),
         config,
         warnings,
         shown: redaction::shown(reader.root()),

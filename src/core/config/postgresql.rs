@@ -54,6 +54,9 @@ section! {
     /// The PostgreSQL roles that Matriarch uses.
     auth: Authentication = authentication(reader);
 
+    ["allow_unverified_servers", Flag, Default("false"), "Whether the replication and rewind roles may log in with a password on other hosts although they neither verify the server's certificate nor require channel binding. Whoever answers at a member's address can then obtain the passwords."].variable()
+    allow_unverified_servers: bool = reader.flag(key);
+
     ["use_unix_socket", Flag, Default("false"), "Whether local connections use the Unix-domain socket instead of TCP. They also do if the superuser has no password."]
     use_unix_socket: bool = reader.flag(key);
 

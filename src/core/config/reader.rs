@@ -74,7 +74,8 @@ impl Reader {
         self.warnings.push(warning);
     }
 
-    fn problem_for(&self, path: &str, message: String) -> Problem {
+    /// A message about a path, with its place.
+    pub(crate) fn problem_for(&self, path: &str, message: String) -> Problem {
         let path = self.written_as(path);
         let mut node = &self.root;
         for name in path.split('.') {

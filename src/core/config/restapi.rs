@@ -29,6 +29,9 @@ section! {
     /// Credentials required for unsafe methods.
     authentication: Option<Credentials> = credentials(reader, "restapi.authentication");
 
+    ["allow_plain_http", Flag, Default("false"), "Whether the password is accepted from other hosts without TLS. Anyone who captures that traffic learns the password."]
+    allow_plain_http: bool = reader.flag(key);
+
     ["certfile", Pem(Certificate), Optional("/etc/matriarch/api.crt"), "Server certificate (PEM). Setting it enables TLS for the REST API."];
     ["keyfile", Pem(PrivateKey), Optional("/etc/matriarch/api.key"), "Private key (PEM) of the certificate. Default: read from certfile."];
     ["keyfile_password", Secret, Optional("key-secret"), "Password of the private key."];

@@ -191,6 +191,15 @@ impl Setup {
     }
 }
 
+impl Login {
+    /// Whether it requires channel binding, with which it logs in only by SCRAM, and only to a server that knows its password.
+    pub(crate) fn binds_channel(&self) -> bool {
+        self.options
+            .get("channel_binding")
+            .is_some_and(|mode| mode == "require")
+    }
+}
+
 /// The role with which a program connects to another node.
 #[derive(Clone, Copy)]
 pub(crate) enum Remote {

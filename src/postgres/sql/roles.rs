@@ -92,7 +92,7 @@ async fn ensure(
     let role = escape_identifier(&login.username);
     let password = match &login.password {
         Some(password) => {
-            let verifier = if client.value(what, USES_MD5, &[]).await? {
+            let verifier = if !login.binds_channel() && client.value(what, USES_MD5, &[]).await? {
                 md5(password.as_bytes(), &login.username)
             } else {
                 scram_sha_256(password.as_bytes())

@@ -17,7 +17,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, NoTls};
@@ -199,6 +199,9 @@ pub(super) async fn connect_to(
         .options(rights.options(None));
     if let Some(password) = &login.password {
         config.password(password);
+    }
+    if login.binds_channel() {
+        config.channel_binding(ChannelBinding::Require);
     }
     // The driver would try several addresses one after another.
     let mut addresses = matriarch_resolver::known(&at.host);
