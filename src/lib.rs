@@ -57,6 +57,7 @@
 //! | directory | contents | where to look |
 //! |---|---|---|
 //! | `wal` | the format of PostgreSQL's WAL | the validation of pages and records (`reader`), what a `record` does |
+//! | `hold` | the library that PostgreSQL's sessions load, so that a canceled commit keeps waiting | `postgres::commit_hold` embeds and installs it |
 //! | `core/cluster` | the data that nodes agree on and exchange | the agreed `state`, a `report`, a log entry (`command`) |
 //! | `core/decide` | decision logic | the failover `rules`, an `impaired` primary, the synchronous set (`sync`), the WAL `archive`, margins (`lease`) |
 //! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, a stalled standby (`stall`), a full disk or crashes (`health`), scenarios (`testdata`) |

@@ -1,8 +1,8 @@
 //! The settings of every session that Matriarch or one of its programs opens, and how the daemon recognizes the proxy's.
 //!
 //! The configuration files, a role and the owner of a database can all set defaults. Options in the startup packet override them all, and
-//! outlast a reload. Two kinds of parameters are left alone: those that are measured in these sessions, such as `synchronous_commit` and
-//! `session_preload_libraries`, and those that a subscription's two ends must agree on, such as `lc_monetary`.
+//! outlast a reload. Two kinds of parameters are left alone: those that are measured in these sessions, such as `synchronous_commit`,
+//! and those that a subscription's two ends must agree on, such as `lc_monetary`.
 //!
 //! No parameter overrides the locale of a database, so a statement that sorts text or changes its case names `COLLATE "C"`.
 
@@ -106,6 +106,8 @@ const ORDINARY: &[(&str, &str)] = &[
 
 /// What only a superuser may set. A server accepts the parameters of an extension that it has not loaded.
 const SUPERUSER: &[(&str, &str)] = &[
+    // A library that cannot be loaded must not lock out the daemon, which repairs that of the commit hold.
+    ("session_preload_libraries", ""),
     ("temp_file_limit", "-1"),
     ("lc_messages", "C"),
     // Several statements a second would fill the log and the statistics. Errors are still logged.
@@ -149,7 +151,22 @@ impl Rights {
 
     /// The same as the `options` of a connection, or as `PGOPTIONS`.
     pub fn options(self, major: Option<u32>) -> String {
-        let option = |(name, value): (&str, &str)| format!("-c {name}={}", value.replace(' ', "\\ "));
-        Vec::from_iter(self.settings(major).into_iter().map(option)).join(" ")
+        options(self.settings(major))
     }
+
+    /// The same with another value for one parameter; `None` leaves it as it is configured for clients.
+    pub fn options_with(self, major: Option<u32>, name: &str, value: Option<&str>) -> String {
+        let others = self
+            .settings(major)
+            .into_iter()
+            .filter(|(other, _)| *other != name);
+        options(others.chain(value.map(|value| (name, value))))
+    }
+}
+
+fn options<'a>(settings: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let option = |(name, value): (&str, &str)| {
+        format!("-c {name}={}", value.replace('\\', "\\\\").replace(' ', "\\ "))
+    };
+    Vec::from_iter(settings.into_iter().map(option)).join(" ")
 }

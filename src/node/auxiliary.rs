@@ -139,7 +139,8 @@ impl Place {
             exe,
         };
         let guard = Guard::attach(options).await?;
-        let ops = PostgresOps::new(self.config.clone(), self.section.clone(), guard)?;
+        let mut ops = PostgresOps::new(self.config.clone(), self.section.clone(), guard)?;
+        ops.commit_hold = None;
         Ok(Auxiliary {
             ops,
             sessions: None,

@@ -12,7 +12,9 @@ use matriarch_core::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZ
 use matriarch_core::decide::sync;
 use matriarch_core::node::DesiredConfig;
 use matriarch_guard::{Guard, StartSpec, WatchdogState};
-use matriarch_postgres::{self as postgres, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
+use matriarch_postgres::{
+    self as postgres, CommitHold, LibraryTrial, Postgres, ServerConf, Session, Streams, Trial, UpgradeData,
+};
 use matriarch_watch::{Awaited, Latest};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
@@ -35,6 +37,8 @@ pub struct PostgresOps {
     pub session: Session,
     /// The guard of its processes.
     pub guard: Guard,
+    /// The library for its sessions; `None` in an auxiliary instance.
+    pub(super) commit_hold: Option<CommitHold>,
     pub(super) settings: LocalSettings,
     /// Keeps settings from it with which it would not start.
     pub(super) filter: SettingsFilter,
@@ -76,6 +80,7 @@ impl PostgresOps {
         });
         Ok(Self {
             start_error,
+            commit_hold: Some(CommitHold::new(&postgres, &settings.config.raft.data_dir)),
             filter: SettingsFilter::new(
                 postgres.clone(),
                 guard.clone(),
@@ -128,6 +133,7 @@ impl PostgresOps {
     fn apply(&mut self, settings: LocalSettings) {
         self.postgres = self.postgres.renewed(settings.setup());
         self.session.connections.renew(&self.postgres);
+        self.commit_hold = self.commit_hold.take().map(|hold| hold.renewed(&self.postgres));
         let dir = &settings.config.raft.data_dir;
         self.filter = self.filter.renewed(self.postgres.clone(), dir.clone());
         self.settings = settings;
@@ -247,11 +253,17 @@ impl PostgresOps {
             upstream: wanted.upstream.clone(),
             names: wanted.names.clone(),
             refused: effective.refused,
+            hold_settings: self.commit_hold.as_ref().map(CommitHold::settings_file),
         };
         let upstream = conf.upstream.as_ref();
         let conninfo = upstream.map(|upstream| self.postgres.setup().standby_conninfo(upstream));
         self.conninfo.send_replace(conninfo.unwrap_or_default());
         self.postgres.conf().write(&conf).await?;
+        if let Some(hold) = &self.commit_hold
+            && let Err(why) = hold.update_settings().await
+        {
+            tracing::warn!("could not update session_preload_libraries: {why}");
+        }
         Ok(())
     }
 
@@ -307,6 +319,12 @@ impl PostgresOps {
         };
         for (name, value) in &raised {
             tracing::info!("keeping {name} at {value} until it is lowered on the primary");
+        }
+        // Its monitor repeats this, and reports a failure.
+        if let Some(hold) = &self.commit_hold
+            && let Err(why) = hold.install(LibraryTrial::Start(&effective.parameters)).await
+        {
+            tracing::debug!("could not install the library of the commit hold: {why}");
         }
         effective.command_line.extend(self.fixed.iter().cloned());
         let spec = postmaster.start_spec(&effective.command_line);

@@ -12,6 +12,8 @@
 //!     postmaster()   Postmaster  the command that starts it, its status, what is in its way
 //!     rewind(..), create_roles(..), run_command(..) for callbacks and scripts
 //!
+//!   CommitHold::new(..)        the library with which a canceled commit keeps waiting for a standby
+//!
 //!   Session::new(&Postgres)    SQL: probe, promote, reload, checkpoint, the proof of synchronous standbys
 //!     slots()        Slots        replication slots
 //!     connections    Connections  logins, and spare connections for when the server accepts none
@@ -44,6 +46,7 @@
 
 mod backup;
 mod binaries;
+mod commit_hold;
 mod conf;
 mod datadir;
 mod error;
@@ -64,6 +67,7 @@ mod wal;
 pub use backup::{BackupCopy, BadAnnotation, Repository, Stanza, has_pgbackrest};
 pub use binaries::Installed;
 pub use binaries::{PROGRAMS, Version};
+pub use commit_hold::{CommitHold, LibraryTrial};
 pub use conf::hba::{ClientRules, HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
@@ -98,6 +102,7 @@ pub use setup::{Login, ServerConf, Setup};
 pub use slots::members::Slots;
 pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use sql::connections::Connections;
+pub use sql::coverage::Coverage;
 pub use sql::databases::OpenDatabase;
 pub use sql::drill::DrillSetup;
 pub use sql::measure::{Activity, ConfigurationFiles};

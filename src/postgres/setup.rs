@@ -95,4 +95,6 @@ pub struct ServerConf {
     pub names: Option<String>,
     /// Parameters with which the server would not start, and their previous values, which replace those of ALTER SYSTEM.
     pub refused: BTreeMap<String, Option<String>>,
+    /// The settings file of the commit hold.
+    pub hold_settings: Option<PathBuf>,
 }

@@ -80,6 +80,8 @@ pub(crate) struct RoleRecord {
     pub(crate) defaults: Vec<u8>,
     /// When the server last read its configuration files.
     pub(crate) loaded_at: SystemTime,
+    /// Whether its default `client_min_messages` may be `error`.
+    pub(crate) hides_warnings: bool,
 }
 
 /// An open connection and its prepared query for roles.
@@ -208,6 +210,7 @@ impl SuperuserConnections {
             ),
             defaults: row.try_get(3).ok()?,
             loaded_at: row.try_get(4).ok()?,
+            hides_warnings: row.try_get(5).ok()?,
         })
     }
 
@@ -531,7 +534,8 @@ async fn connect(
         .application_name(application)
         .options(format!(
             "{} -c statement_timeout={}",
-            Rights::Superuser.options(None),
+            // The query for a role reads it.
+            Rights::Superuser.options_with(None, "client_min_messages", None),
             TIMEOUT.as_millis()
         ));
     if let Some(password) = &asker.password {

@@ -110,8 +110,6 @@ pub struct History {
     pub direct_clients: Vec<u32>,
     /// Numbered rows.
     pub rows: Vec<Write>,
-    /// Commits that were acknowledged with a warning that no standby has them; they count as unknown.
-    pub unreplicated: u64,
 }
 
 impl History {

@@ -39,11 +39,6 @@ impl ClientGroup {
     pub fn number(&self) -> i64 {
         self.numbers.fetch_add(1, Ordering::SeqCst)
     }
-
-    /// Counts commits for which the server did not wait for a standby.
-    pub fn count_unreplicated(&self, count: u64) {
-        self.history.lock().unwrap().unreplicated += count;
-    }
 }
 
 /// The running clients.

@@ -68,17 +68,11 @@ async fn count(group: &ClientGroup, number: u32, session: &Session) -> Operation
 async fn transfer(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) -> OperationOutcome {
     let mut call = session.call(number);
     let id = group.number();
-    let before = session.unreplicated();
     if fill(session, rng, id, &mut call).await.is_ok() {
         call.outcome = match session.run("COMMIT").await {
             Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
-        let unreplicated = session.unreplicated() - before;
-        if unreplicated > 0 {
-            group.count_unreplicated(unreplicated);
-            call.outcome = OperationOutcome::Unknown;
-        }
     }
     call.end = boot_ns();
     let outcome = call.outcome;

@@ -54,7 +54,6 @@ async fn insert_one(
     sleep: f64,
 ) -> (Write, OperationOutcome) {
     let seq = group.number();
-    let before = session.unreplicated();
     let sent = boot_ns();
     let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 3] = [&WRITER, &seq, &sleep];
     let mut answer = std::pin::pin!(session.rows(insert, &parameters));
@@ -68,10 +67,7 @@ async fn insert_one(
             answer.await
         }
     };
-    let unreplicated = session.unreplicated() - before;
-    group.count_unreplicated(unreplicated);
     let (outcome, operation_outcome) = match &answer {
-        Ok(_) if unreplicated > 0 => (Outcome::Unknown, OperationOutcome::Unknown),
         Ok(rows) => (
             Outcome::Acked {
                 timeline: rows[0].get(0),

@@ -77,18 +77,12 @@ async fn transact(
 ) -> ListTxn {
     let mut call = session.call(number);
     let mut steps = Vec::new();
-    let before = session.unreplicated();
     let done = fill(group, session, statements, rng, &mut call, &mut steps).await;
     if done.is_ok() {
         call.outcome = match session.run("COMMIT").await {
             Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
-        let unreplicated = session.unreplicated() - before;
-        if unreplicated > 0 {
-            group.count_unreplicated(unreplicated);
-            call.outcome = OperationOutcome::Unknown;
-        }
     }
     call.end = boot_ns();
     ListTxn { call, steps }

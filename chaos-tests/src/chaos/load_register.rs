@@ -41,7 +41,6 @@ async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng
         let wrote = (!rng.one_in(3)).then(|| group.number());
         let expected: i64 = last;
         let mut call = session.call(number);
-        let before = session.unreplicated();
         let answer = match &wrote {
             None => session.rows(&read, &[&key]).await,
             Some(value) => session.rows(&set, &[&key, value, &expected]).await,
@@ -58,11 +57,6 @@ async fn work(group: &ClientGroup, number: u32, session: &Session, rng: &mut Rng
             }
             Err(failure) => failure.of_commit(),
         };
-        let unreplicated = session.unreplicated() - before;
-        if unreplicated > 0 {
-            group.count_unreplicated(unreplicated);
-            call.outcome = OperationOutcome::Unknown;
-        }
         call.end = boot_ns();
         let outcome = call.outcome;
         let op = RegisterOp {

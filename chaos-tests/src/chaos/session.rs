@@ -1,4 +1,4 @@
-//! A client's connection, to the current primary or to a fixed node. It counts the server's warnings.
+//! A client's connection, to the current primary or to a fixed node.
 
 use crate::chaos::history::{Call, OperationOutcome};
 use crate::chaos::network;
@@ -6,12 +6,10 @@ use crate::rest::RestApi;
 use matriarch_base::clock::boot_ns;
 use std::future::Future;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{AsyncMessage, Client, Config, Error, NoTls, Row, Statement};
+use tokio_postgres::{Client, Config, Error, NoTls, Row, Statement};
 
 /// A server that does not complete a login within this time is skipped.
 const CONNECT_DEADLINE: Duration = Duration::from_millis(1_000);
@@ -40,7 +38,6 @@ pub struct Session {
     /// The node that it is connected to.
     pub node: usize,
     task: JoinHandle<()>,
-    unreplicated: Arc<AtomicU64>,
 }
 
 /// How an operation failed.
@@ -93,33 +90,12 @@ impl Session {
 
     async fn connect(node: usize) -> Option<Self> {
         let config = config(network::ip(node));
-        let (client, mut connection) = tokio::time::timeout(CONNECT_DEADLINE, config.connect(NoTls))
+        let (client, connection) = tokio::time::timeout(CONNECT_DEADLINE, config.connect(NoTls))
             .await
             .ok()?
             .ok()?;
-        let unreplicated = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&unreplicated);
-        let task = tokio::spawn(async move {
-            while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
-                if let AsyncMessage::Notice(notice) = message
-                    && notice.code().code() == "01000"
-                    && notice.message().contains("synchronous replication")
-                {
-                    counter.fetch_add(1, Ordering::SeqCst);
-                }
-            }
-        });
-        Some(Self {
-            client,
-            node,
-            task,
-            unreplicated,
-        })
-    }
-
-    /// How often the server has warned that it did not wait for a standby.
-    pub fn unreplicated(&self) -> u64 {
-        self.unreplicated.load(Ordering::SeqCst)
+        let task = tokio::spawn(async move { drop(connection.await) });
+        Some(Self { client, node, task })
     }
 
     /// A prepared statement.

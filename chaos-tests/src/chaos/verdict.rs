@@ -159,7 +159,6 @@ pub fn check(
     verdict.count("sums read", history.totals.len());
     verdict.count("lists read on standbys", history.standby_reads.len());
     verdict.count("numbered rows sent", history.rows.len());
-    verdict.count("commits acknowledged with a warning", history.unreplicated);
     if acknowledged.is_empty() {
         verdict
             .violations

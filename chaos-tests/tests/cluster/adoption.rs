@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 /// Where the nodes' PostgreSQL listens.
 const PORT: u16 = matriarch_chaos::addresses::POSTGRES_PORT;
 
-fn append(node: &Node, file: &str, text: &str) {
+pub fn append(node: &Node, file: &str, text: &str) {
     let path = node.data_dir().join(file);
     let mut file = std::fs::File::options().append(true).open(path).unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -25,7 +25,7 @@ fn lives_at(node: &Node) {
 }
 
 /// A plain production database, made by hand.
-async fn unmanaged_primary(node: &Node) {
+pub async fn unmanaged_primary(node: &Node) {
     plain::initdb(&node.data_dir());
     lives_at(node);
     append(

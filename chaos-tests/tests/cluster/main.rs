@@ -17,6 +17,7 @@ mod bootstrap;
 mod callbacks;
 mod certificates;
 mod clients;
+mod commit_hold;
 mod daemon_fails;
 mod data_dir;
 mod disk_full;

@@ -13,9 +13,10 @@ use tokio_postgres::{Client, Config, Error, NoTls};
 const RW: u16 = 15_000;
 /// An answer that is held until a standby has it, or the session's end, comes within this time.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-/// The writer ids of the drivers that use the proxies, and of those that connect directly.
+/// The writer ids of the drivers that use the proxies, of those that connect directly, and of those that also lack the commit hold.
 const PROXY_WRITER: i32 = 77;
 const DIRECT_WRITER: i32 = 78;
+const UNPROTECTED_WRITER: i32 = 79;
 /// When a driver sends a request to cancel.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -289,6 +290,11 @@ fn direct_config(node: &Node) -> Config {
     config
 }
 
+fn without_commit_hold(mut config: Config) -> Config {
+    config.options("-c session_preload_libraries=");
+    config
+}
+
 /// The outcomes that drivers with a timeout saw.
 #[derive(Default)]
 struct DriverResults {
@@ -346,19 +352,30 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
         writer: PROXY_WRITER,
         ..DriverResults::default()
     });
-    // Their results show that the faults have discarded commits.
     let direct = Arc::new(DriverResults {
         writer: DIRECT_WRITER,
         ..DriverResults::default()
     });
+    // Their results show that the faults have discarded commits.
+    let unprotected = Arc::new(DriverResults {
+        writer: UNPROTECTED_WRITER,
+        ..DriverResults::default()
+    });
     let mut drivers = Vec::new();
     for at in 0..6 {
-        let nodes = cluster.nodes.iter().map(through).collect();
+        let nodes = cluster
+            .nodes
+            .iter()
+            .map(through)
+            .map(without_commit_hold)
+            .collect();
         drivers.push(tokio::spawn(driver(nodes, at, results.clone())));
     }
     for at in 0..2 {
-        let nodes = cluster.nodes.iter().map(direct_config).collect();
-        drivers.push(tokio::spawn(driver(nodes, at, direct.clone())));
+        let nodes = cluster.nodes.iter().map(direct_config);
+        drivers.push(tokio::spawn(driver(nodes.clone().collect(), at, direct.clone())));
+        let nodes = nodes.map(without_commit_hold).collect();
+        drivers.push(tokio::spawn(driver(nodes, at, unprotected.clone())));
     }
     for _ in 0..2 {
         let flowing = results.acked.lock().unwrap().len();
@@ -399,7 +416,7 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
         cluster.nodes[old].start();
         cluster.await_converged(RETURN_S).await;
     }
-    for results in [&results, &direct] {
+    for results in [&results, &direct, &unprotected] {
         results.stop.store(true, Ordering::SeqCst);
     }
     for driver in drivers {
@@ -408,15 +425,17 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     let lost = lost(&cluster.nodes[primary], &results).await;
     let direct = self::lost(&cluster.nodes[primary], &direct).await;
+    let unprotected = self::lost(&cluster.nodes[primary], &unprotected).await;
     let acked = results.acked.lock().unwrap().len();
     let unknown = results.unknown.load(Ordering::SeqCst);
     eprintln!(
-        "{acked} rows acknowledged, {unknown} unknown; without the proxy {} lost",
-        direct.len()
+        "{acked} rows acknowledged, {unknown} unknown; without any protection {} lost",
+        unprotected.len()
     );
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+    assert!(direct.is_empty(), "acknowledged directly and lost: {direct:?}");
     assert!(
-        !direct.is_empty(),
+        !unprotected.is_empty(),
         "nothing was taken back: the test has shown nothing"
     );
     assert!(unknown > 0, "nothing was in doubt: the test has shown nothing");

@@ -180,7 +180,7 @@ function fact(mood, text, detail) {
 function commitsFact(word) {
   const { explain, status } = word;
   const { summary } = status.durability;
-  const risks = ["commits-not-replicated", "weak-synchronous-commit", "unsafe-writes", "duplicate-standby-name", "wal-damaged"];
+  const risks = ["commits-not-replicated", "weak-synchronous-commit", "commits-cancelable", "unsafe-writes", "duplicate-standby-name", "wal-damaged"];
   const risk = conditionOf(status, ...risks);
   if (risk) return fact("bad", "Commits could be lost", statement(risk));
   if (isStandbyCluster(word)) return fact("warn", "A promotion could lose commits", "a standby cluster is asynchronous");

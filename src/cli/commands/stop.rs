@@ -1,12 +1,14 @@
 //! `stop`: ends what outlives a daemon that has crashed, or was stopped during a pause.
 
 use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
+use crate::node::PostgresOps;
 use crate::rest_client::socket_names;
 use crate::vip;
 use clap::Args;
 use matriarch_base::helper::{self, Channel, Names};
 use matriarch_core::config::{self, Config};
 use matriarch_guard::{Guard, GuardOptions, Signal};
+use matriarch_postgres::CommitHold;
 use matriarch_proxy::messages::{self, Event, Request};
 use matriarch_watch::{Awaited, Latest};
 use nix::unistd::{Gid, Uid};
@@ -55,7 +57,9 @@ impl Stop {
                 stop_proxy(proxy).await?;
                 console.say("Stopped the proxy.")?;
             }
-            if !self.keep_postgres {
+            if self.keep_postgres {
+                unset_commit_hold(&config)?;
+            } else {
                 stop_postgres(&config, console).await?;
             }
             Ok(CommandStatus::Success)
@@ -94,6 +98,16 @@ async fn stop_proxy(stream: UnixStream) -> Result<(), CliError> {
             "the proxy did not stop. Hint: kill the process matriarch-proxy"
         )),
     }
+}
+
+/// A server that runs on without Matriarch must not depend on its files.
+fn unset_commit_hold(config: &Config) -> Result<(), CliError> {
+    let Some(section) = &config.postgresql else {
+        return Ok(());
+    };
+    PostgresOps::check(config, section)
+        .and_then(|postgres| CommitHold::new(&postgres, &config.raft.data_dir).unset())
+        .map_err(|why| refused!("could not remove the commit hold from session_preload_libraries: {why}"))
 }
 
 async fn stop_postgres(config: &Config, console: &mut Console<'_>) -> Result<(), CliError> {

@@ -125,6 +125,7 @@ codes! {
     CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the nofailover tag, or repair the network between the sites";
     SynchronousStandbyMissing "synchronous-standby-missing" Durability Warning "check why the standby does not keep up";
     WeakSynchronousCommit "weak-synchronous-commit" Durability Warning "reset synchronous_commit there, unless these commits may be lost";
+    CommitsCancelable "commits-cancelable" Durability Warning "reconnect these sessions, or run `matriarch restart --rolling`";
     UnsafeWrites "unsafe-writes" Durability Critical "turn the parameter on, and reload PostgreSQL";
     DuplicateStandbyName "duplicate-standby-name" Durability Critical "stop the other server, or change its application_name";
     WalDamaged "wal-damaged" Durability Critical "start the former primary";

@@ -63,7 +63,7 @@ pub use local_observations::{
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
     ArchiverStatus, Archiving, Collations, Installation, Measurements, Monitoring, PgbouncerStatus,
-    ServerMeasurements, SetAside, UnmanagedParameters, Usage, VipFailure,
+    ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

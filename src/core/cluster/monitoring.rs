@@ -143,6 +143,24 @@ pub struct Measurements {
     /// The suspended processes of its server, such as `checkpointer (PID 4711)`; a few at most.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<String>,
+    /// Why new sessions of its server do not load the library of the commit hold.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold_error: Option<String>,
+    /// `None` on a standby, and until the sessions have been examined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uncovered: Option<UncoveredSessions>,
+}
+
+/// The client sessions without the commit hold, in which a cancel request ends the wait for a standby.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UncoveredSessions {
+    /// Their number.
+    pub count: usize,
+    /// The process IDs of a few.
+    pub pids: Vec<i32>,
+    /// A few of the places whose `session_preload_libraries` omits the library, such as `role app`.
+    pub overrides: Vec<String>,
 }
 
 /// What a restart of the running server would lead to.

@@ -23,6 +23,12 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let mut own = Vec::new();
     if !evidence.facts.state.primacy.is_standby() {
         check_quorum(evidence, leader, &mut own);
+        if evidence.facts.settings.synchronous_mode != SyncMode::Off && evidence.facts.state.members.len() > 1
+        {
+            own.extend(cancelable_commits(leader));
+            let standbys = evidence.standbys().map(|(report, _)| report);
+            found.extend(standbys.filter_map(|report| Some(cancelable_commits(report)?.on(report.member()))));
+        }
         own.extend((leader.monitoring.archiving() == Some(Archiving::Ceased)).then(|| {
             Condition::new(Code::ArchivingCeased, "the cluster has archived WAL before, but this primary does not, so backups cannot be recovered to the present")
         }));
@@ -153,6 +159,36 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
             ),
         ));
     }
+}
+
+/// The most fundamental reason why sessions of a member lack the commit hold.
+fn cancelable_commits(report: &Report) -> Option<Condition> {
+    const RISK: &str = "a failover can lose a commit that was canceled and then acknowledged";
+    let measurements = report.monitoring.measurements.as_ref()?;
+    if let Some(why) = &measurements.hold_error {
+        let text = format!(
+            "{RISK}, because the library of the commit hold cannot be used: {why}. Hint: see the runbook, and connect through the proxy meanwhile"
+        );
+        return Some(Condition::new(Code::CommitsCancelable, text));
+    }
+    let uncovered = measurements.uncovered.as_ref()?;
+    if !uncovered.overrides.is_empty() {
+        let places = list(&uncovered.overrides);
+        let text = format!("{RISK}, because session_preload_libraries is set for {places}");
+        return Some(Condition {
+            hint: "move that setting to postgresql.parameters".to_owned(),
+            ..Condition::quoting(Code::CommitsCancelable, text)
+        });
+    }
+    if uncovered.count == 0 {
+        return None;
+    }
+    let text = format!(
+        "{RISK} in sessions that began without the commit hold: {} (PID {})",
+        uncovered.count,
+        list(&uncovered.pids)
+    );
+    Some(Condition::new(Code::CommitsCancelable, text))
 }
 
 /// The most fundamental problem of a running standby.

@@ -2,6 +2,7 @@
 
 mod archiving;
 mod collations;
+mod commit_hold;
 mod installation;
 mod logins;
 mod resources;
@@ -37,6 +38,8 @@ pub(super) struct Monitor {
     logins: Periodic<logins::ReplicationLogins>,
     collations: Periodic<collations::CollationOrders>,
     installation: Periodic<installation::InstalledServer>,
+    hold_library: Periodic<commit_hold::HoldLibrary>,
+    hold_coverage: Periodic<commit_hold::HoldCoverage>,
     side_dirs: Periodic<side_dirs::SideDirs>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
@@ -51,6 +54,8 @@ impl Monitor {
             logins: Periodic::start(runtime, Default::default()),
             collations: Periodic::start(runtime, Default::default()),
             installation: Periodic::start(runtime, Default::default()),
+            hold_library: Periodic::start(runtime, Default::default()),
+            hold_coverage: Periodic::start(runtime, Default::default()),
             side_dirs: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
@@ -72,6 +77,8 @@ impl Monitor {
             self.logins.update(input.clone(), observed.now),
             self.collations.update(input.clone(), observed.now),
             self.installation.update(input.clone(), observed.now),
+            self.hold_library.update(input.clone(), observed.now),
+            self.hold_coverage.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
             self.unopened.update(input.clone(), observed.now),
@@ -97,6 +104,8 @@ impl Monitor {
             self.logins.error(),
             self.collations.error(),
             self.installation.error(),
+            self.hold_library.error(),
+            self.hold_coverage.error(),
             self.side_dirs.error(),
             self.suspended.error(),
             self.vip.error(),
@@ -109,6 +118,8 @@ impl Monitor {
             replication_errors: self.logins.value().cloned().flatten(),
             collations: self.collations.value().cloned().flatten(),
             installation: self.installation.value().cloned().flatten(),
+            hold_error: self.hold_library.value().cloned().flatten(),
+            uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
             suspended: self.suspended.value().cloned().unwrap_or_default(),
             vip_failure: self.vip.value().cloned().flatten(),

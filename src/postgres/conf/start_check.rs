@@ -171,6 +171,29 @@ impl StartCheck {
         Ok(self.objections(&trial, before).await?.parameters)
     }
 
+    /// Tests whether a server with these parameters can load a library.
+    pub(crate) async fn try_library(
+        &self,
+        library: &str,
+        parameters: &BTreeMap<String, String>,
+    ) -> Result<(), PostgresError> {
+        let mut trial = Trial {
+            parameters: parameters.clone(),
+            hba: Some(vec![ALLOW_LOCAL.to_owned()]),
+            ident: Some(Vec::new()),
+            ..Trial::default()
+        };
+        trial
+            .parameters
+            .insert("shared_preload_libraries".to_owned(), library.to_owned());
+        match self.try_start(&trial).await? {
+            None => Ok(()),
+            Some(Fault::Hba(why) | Fault::Ident(why) | Fault::Start(why)) => {
+                Err(Program::failed("postgres", why))
+            }
+        }
+    }
+
     /// Tests a start, replacing configuration files with errors by valid ones; returns why the server does not start even
     /// so.
     async fn start_without_bad_files(

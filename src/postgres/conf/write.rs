@@ -189,7 +189,11 @@ impl ConfFiles {
         let origins = origins(&parameters, self.postgres.version().major)
             .map(|(name, value)| syntax::line(name, value))
             .unwrap_or_default();
-        format!("{HEAD}{origins}{include}\n{server}\n# Recovery\n{recovery}")
+        let hold = match &conf.hold_settings {
+            Some(file) => format!("include_if_exists {}\n", syntax::quote(&file.to_string_lossy())),
+            None => String::new(),
+        };
+        format!("{HEAD}{origins}{include}\n{server}{hold}\n# Recovery\n{recovery}")
     }
 }
 

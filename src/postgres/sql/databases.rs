@@ -60,7 +60,7 @@ SELECT coalesce(json_agg(name), '[]')
 FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
     SELECT probin FROM pg_proc
     UNION SELECT btrim(regexp_split_to_table(list, ','), ' ' || chr(34)) FROM (
-      SELECT setting FROM pg_settings WHERE name IN ('session_preload_libraries', 'archive_library')
+      SELECT setting FROM pg_settings WHERE name = 'archive_library' UNION {session}
       UNION SELECT substring(unnest(setconfig) FROM '^session_preload_libraries=(.*)') FROM pg_db_role_setting) AS lists (list)
   ) AS named (library) WHERE library <> '') AS used,
   concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path
@@ -201,7 +201,8 @@ impl Session {
                 entry.insert(read(&live, "test a collation", &sql).await?);
             }
         }
-        let missing: Vec<String> = read(&live, "list its libraries", &as_bytes(LIBRARIES)).await?;
+        let sql = as_bytes(&LIBRARIES.replace("{session}", crate::commit_hold::OPERATORS_LIBRARIES));
+        let missing: Vec<String> = read(&live, "list its libraries", &sql).await?;
         found.missing_libraries.extend(missing);
         Ok(())
     }

@@ -1,15 +1,16 @@
 //! Tests whether the local server starts new sessions.
 
-use super::session::STATEMENT_TIMEOUT;
-use crate::Connections;
+use super::routes::Route;
+use super::session::{STATEMENT_TIMEOUT, with_timeout};
 use crate::server::processes::scheduling;
+use crate::{Connections, PostgresError};
 use matriarch_core::node::CheckResult;
 use std::sync::PoisonError;
 
 const IS_LOGGED: &str = "SELECT current_setting('log_connections') NOT IN ('off', '') OR current_setting('log_disconnections')::boolean";
 
 impl Connections {
-    /// Logs in once, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
+    /// Logs in once with the libraries of a client, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
     /// is overloaded, or the login waits for a lock.
     pub async fn test_login(&self, postmaster: i32) -> CheckResult {
         let before = scheduling(postmaster);
@@ -36,8 +37,39 @@ impl Connections {
         }
     }
 
+    /// Logs in once with this `session_preload_libraries`.
+    ///
+    /// # Errors
+    /// `Refused` if the server could not load it. Any other error means unknown.
+    pub(crate) async fn try_library(&self, library: &str) -> Result<(), PostgresError> {
+        let work = async {
+            let mut last = (
+                String::new(),
+                "the server has no listen address or socket".to_owned(),
+            );
+            for route in &self.routes_loading(Some(library)) {
+                match self.connect_over(route).await {
+                    Ok(_) => return Ok(()),
+                    Err(failure) if failure.is_library_error() => return Err(failure.refusal("load it")),
+                    Err(failure) => last = (route.at(), failure.why),
+                }
+            }
+            let (at, why) = last;
+            Err(PostgresError::LogIn { at, why })
+        };
+        with_timeout("the trial of the library", STATEMENT_TIMEOUT, Box::pin(work)).await
+    }
+
+    fn routes_loading(&self, libraries: Option<&str>) -> Vec<Route> {
+        let mut routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        for route in &mut routes {
+            route.libraries = libraries.map(str::to_owned);
+        }
+        routes
+    }
+
     async fn try_routes(&self) -> CheckResult {
-        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let routes = self.routes_loading(None);
         let mut result = CheckResult::NoAnswer("the server has no listen address or socket".to_owned());
         for route in &routes {
             let failure = match self.connect_over(route).await {

@@ -19,7 +19,8 @@ pub(super) const SERVER_TIMEOUT: &str = "SET LOCAL statement_timeout = '5s'";
 /// What the configuration files contain. The daemon's sessions override `default_transaction_read_only`. An error of pg_hba.conf is cut
 /// before the text that it quotes, which can be part of a password.
 const FILES: &str = r#"
-WITH settings AS (SELECT lower(name COLLATE "C") AS name, setting, sourcefile, seqno, applied FROM pg_file_settings)
+WITH settings AS (SELECT lower(name COLLATE "C") AS name, setting, sourcefile, seqno, applied FROM pg_file_settings
+  WHERE sourcefile NOT LIKE '%/matriarch_hold.conf')
 SELECT json_build_object(
   'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only' AND setting COLLATE "C" ~* '^(on|t|y|1)'),
   'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE name IS NOT NULL AND sourcefile LIKE '%/postgresql.auto.conf'),
@@ -83,7 +84,11 @@ impl Session {
     }
 
     /// Runs a query for one JSON value in the usual database, which needs no login.
-    async fn measure<T: DeserializeOwned>(&self, what: &'static str, sql: &str) -> Result<T, PostgresError> {
+    pub(super) async fn measure<T: DeserializeOwned>(
+        &self,
+        what: &'static str,
+        sql: &str,
+    ) -> Result<T, PostgresError> {
         let work = async {
             let connection = self.connections.spare_or_new().await?;
             let mut result = connection.simple_query(&as_bytes(sql)).await;

@@ -2,6 +2,7 @@
 
 pub(super) mod connections;
 pub(super) mod conninfo;
+pub(super) mod coverage;
 pub(super) mod databases;
 pub(super) mod drain;
 pub(super) mod drill;

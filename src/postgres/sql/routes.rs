@@ -5,7 +5,7 @@ use super::identity::{self, OtherServer};
 use super::session::{PROBE_TIMEOUT, error_message, is_permanent};
 use super::startup::{APPLICATION, Encoding, Startup};
 use crate::files::Owner;
-use crate::{Login, PostgresError, Setup};
+use crate::{Login, PostgresError, Setup, commit_hold};
 use matriarch_base::sql::{DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights};
 use matriarch_base::sys::as_effective_user;
 use matriarch_base::tls::client::{ClientIdentity, Verification, client_config};
@@ -41,6 +41,8 @@ pub(super) struct Route {
     /// The TLS configuration, or why it is unusable; `None` connects without TLS.
     tls: Option<Result<MakeRustlsConnect, ConnectError>>,
     requires_tls: bool,
+    /// Its `session_preload_libraries`; `None` loads those of a client.
+    pub(super) libraries: Option<String>,
 }
 
 /// The reason why a route does not work.
@@ -61,6 +63,11 @@ impl ConnectError {
             why: self.why,
             is_permanent: self.code.as_ref().is_some_and(is_permanent),
         }
+    }
+
+    /// Whether a library can be the cause: as a server error, or as a file that the server may not read.
+    pub(super) fn is_library_error(&self) -> bool {
+        self.is_server_error() || self.code == Some(SqlState::INSUFFICIENT_PRIVILEGE)
     }
 
     /// Whether it is a system error or an internal error. All others refuse a login for load, configuration or authentication.
@@ -111,7 +118,11 @@ impl Route {
             password: self.login.password.as_deref(),
             database,
             encoding,
-            options: &Rights::Superuser.options(major),
+            options: &Rights::Superuser.options_with(
+                major,
+                commit_hold::PARAMETER,
+                self.libraries.as_deref(),
+            ),
         };
         let (connection, is_verified) = if self.host.starts_with('/') {
             let stream = connect_as(&socket_path(Path::new(&self.host), self.port), self.owner).await?;
@@ -276,6 +287,7 @@ pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
         owner: None,
         tls,
         requires_tls: mode == SslMode::Require,
+        libraries: Some(String::new()),
     };
     let mut found = Vec::new();
     let mut last = None;

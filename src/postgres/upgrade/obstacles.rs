@@ -350,8 +350,8 @@ const SAFE_SEARCH_PATH: u32 = 17;
 const FOLLOWERS: &str = "SELECT application_name FROM pg_stat_replication JOIN pg_stat_activity USING (pid, application_name) \
      WHERE datid IS NULL AND pg_stat_replication.state NOT IN ('backup', 'startup') AND application_name NOT LIKE '% (far)'";
 const LIBRARIES: &str = "SELECT probin FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384 \
-     UNION SELECT btrim(unnest(string_to_array(setting, ',')), ' \"') FROM pg_settings \
-     WHERE name IN ('shared_preload_libraries', 'session_preload_libraries')";
+     UNION SELECT btrim(unnest(string_to_array(setting, ',')), ' \"') \
+     FROM (SELECT setting FROM pg_settings WHERE name = 'shared_preload_libraries' UNION {session}) AS lists";
 /// What pg_upgrade takes for a database, ms: it restores the schema, object by object. Rounded up from `make bench-upgrade`.
 const UPGRADE_MS: &str = "SELECT 1000 + 3 * (SELECT count(*) FROM pg_class WHERE oid >= 16384) \
      + (SELECT count(*) FROM pg_proc WHERE oid >= 16384) + (SELECT count(*) / 4 FROM pg_largeobject_metadata)";
@@ -389,9 +389,10 @@ impl Contents {
             .await?
             .concat();
         let is_primary = !self.session.probe().await?.in_recovery;
+        let libraries = LIBRARIES.replace("{session}", crate::commit_hold::OPERATORS_LIBRARIES);
         for (_, name) in &databases {
             found.libraries.extend(
-                self.column(name, "list the required libraries", LIBRARIES)
+                self.column(name, "list the required libraries", &libraries)
                     .await?,
             );
             let extensions = self

@@ -14,6 +14,8 @@ use super::state::{SessionState, is_readable};
 
 /// The setting that the SQL parser assumes to be on.
 const STRINGS: &[u8] = b"standard_conforming_strings";
+/// What a server reports in a session whose commits keep waiting for a standby when they are canceled.
+const COMMIT_HOLD: &[u8] = b"matriarch.commit_hold";
 
 /// A message that the proxy inserts after a message of the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +102,24 @@ impl SessionTracker {
 
     /// Also reads the client's SQL, so that the session can be moved. Has to be called at the beginning.
     pub fn follow_text(&mut self) {
-        self.requests = Some(Box::default());
+        self.requests.insert(Box::default()).level.read(&self.startup);
+    }
+
+    /// Records that the defaults of the session may hide warnings.
+    pub fn hide_warnings(&mut self) {
+        if let Some(requests) = &mut self.requests {
+            requests.level.is_found = true;
+        }
+    }
+
+    /// Whether the next completion may be that of a commit which `pg_cancel_backend` has ended without a trace.
+    fn may_hide_cancel(&self) -> bool {
+        let may_hide_warnings = self.requests.as_ref().is_some_and(|it| it.level.is_found);
+        may_hide_warnings
+            && self.is_ready()
+            && !self.last_is_error
+            && self.server.parameters.get(COMMIT_HOLD).is_none()
+            && self.may_have_committed()
     }
 
     /// Processes bytes from the client, split anywhere, before they are forwarded. The returned messages have to be inserted.
@@ -194,7 +213,7 @@ impl SessionTracker {
                 && let Some(kind) = self.from_server.upcoming(bytes, &progress)
             {
                 let doubted = matches!(self.doubt, Doubt::Warned | Doubt::Cancelled);
-                if doubted && matches!(kind, b'C' | b'Z') {
+                if matches!(kind, b'C' | b'Z') && (doubted || self.may_hide_cancel()) {
                     self.doubt = Doubt::Held;
                     stop = Some(progress.kept());
                     held = true;

@@ -1,0 +1,63 @@
+//! Finds the sessions that have not loaded the library of the commit hold, and the settings that keep new ones from loading it.
+
+use super::IS_OURS;
+use crate::commit_hold::is_loaded_by;
+use crate::{PostgresError, Session, files};
+use matriarch_core::cluster::UncoveredSessions;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+/// The settings that override the configuration files.
+const OVERRIDES: &str = "
+SELECT coalesce(nullif(concat_ws(' in ', 'role ' || rolname, 'database ' || datname), ''), 'all roles')
+FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item
+  LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
+WHERE starts_with(item, 'session_preload_libraries=') AND strpos(item, 'matriarch_hold.so') = 0 ORDER BY 1 LIMIT 5";
+/// The most process IDs that are reported.
+const MAX_PIDS: usize = 5;
+
+/// A backend's process ID and start time.
+type Backend = (i32, String);
+
+#[derive(Deserialize)]
+struct Found {
+    backends: Vec<Backend>,
+    overrides: Vec<String>,
+}
+
+/// Remembers for each backend whether it has loaded the library.
+#[derive(Default)]
+pub struct Coverage(BTreeMap<Backend, bool>);
+
+impl Coverage {
+    /// Examines the sessions that are new since the last call.
+    pub async fn measure(&mut self, session: &Session) -> Result<UncoveredSessions, PostgresError> {
+        // A backend has no state until it has loaded its libraries. pgBackRest gets the settings of our sessions, but names itself.
+        let sql = format!(
+            "SELECT json_build_object('overrides', ARRAY({OVERRIDES}), 'backends', ARRAY(\
+             SELECT json_build_array(pid, backend_start) FROM pg_stat_get_activity(NULL) \
+             WHERE backend_type = 'client backend' AND state <> 'starting' AND NOT {IS_OURS} \
+             AND NOT (application_name LIKE 'pgBackRest%' AND pg_get_userbyid(usesysid) = session_user)))"
+        );
+        let found: Found = session.measure("list its sessions", &sql).await?;
+        let known = std::mem::take(&mut self.0);
+        let examine = move || {
+            let mut all = BTreeMap::new();
+            for backend in found.backends {
+                let is_loaded = match known.get(&backend) {
+                    Some(is_loaded) => Some(*is_loaded),
+                    None => is_loaded_by(backend.0)?,
+                };
+                all.extend(is_loaded.map(|is_loaded| (backend, is_loaded)));
+            }
+            Ok(all)
+        };
+        self.0 = files::run_blocking(examine).await?;
+        let uncovered = self.0.iter().filter(|(_, is_loaded)| !**is_loaded);
+        Ok(UncoveredSessions {
+            count: uncovered.clone().count(),
+            pids: uncovered.map(|((pid, _), _)| *pid).take(MAX_PIDS).collect(),
+            overrides: found.overrides,
+        })
+    }
+}
