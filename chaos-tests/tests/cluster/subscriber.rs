@@ -1,4 +1,4 @@
-//! A logical subscriber finds its slot on every new primary, from PostgreSQL 17 on, which synchronizes slots by itself.
+//! Logical replication from and into a cluster misses nothing in a failover. Only PostgreSQL 17 and later synchronize slots by themselves.
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::node_file::PASSWORD;
@@ -127,4 +127,63 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
         cluster.await_converged(STARTUP_S).await;
         everywhere(&cluster).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_subscribes_misses_nothing_when_its_primary_is_lost() {
+    let mut logical = Options::long_lease();
+    logical.shared_parameters.push("wal_level: logical");
+    let mut options = Options::synchronous("quorum").with("synchronous_standby_timeout: 60");
+    options.parameters.push("wal_retrieve_retry_interval: 200ms");
+    let (publisher, mut cluster) =
+        tokio::join!(TestCluster::start(1, logical), TestCluster::start(3, options));
+    let old = cluster.await_converged(STARTUP_S).await;
+    publisher
+        .sql("CREATE TABLE rows (id int PRIMARY KEY); CREATE PUBLICATION all_rows FOR TABLE rows")
+        .await;
+    cluster.sql("CREATE TABLE rows (id int PRIMARY KEY)").await;
+    let port = publisher.nodes[0].postgres.client_config().get_ports()[0];
+    let source = format!(
+        "CONNECTION 'host={} port={port} user=postgres password={PASSWORD} dbname=postgres' PUBLICATION all_rows",
+        publisher.nodes[0].ip
+    );
+    for (name, options) in [
+        ("fast", "connect = false, synchronous_commit = local"),
+        ("matriarch_upgrade", "connect = false"),
+        ("\"Odd name\"", "copy_data = false, slot_name = odd"),
+    ] {
+        cluster
+            .sql(&format!("CREATE SUBSCRIPTION {name} {source} WITH ({options})"))
+            .await;
+    }
+    let is_logged = async || {
+        cluster.nodes[old]
+            .log()
+            .contains("subscription Odd name in database postgres to on")
+    };
+    cluster.until("the change is logged", RETURN_S, is_logged).await;
+    let values = "SELECT array_agg(subsynccommit ORDER BY oid) FROM pg_subscription";
+    assert_eq!(cluster.sql(values).await, "{local,off,on}");
+
+    let standbys = cluster.others(old);
+    let freeze = |node: &usize| cluster.nodes[*node].postgres.freeze_receiver();
+    let frozen: Vec<i32> = standbys.iter().map(freeze).collect();
+    for id in 0..10 {
+        publisher.sql(&format!("INSERT INTO rows VALUES ({id})")).await;
+    }
+    let waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type LIKE 'logical%'";
+    let waits = async || cluster.sql(waiting).await == "1";
+    cluster
+        .until("the subscription waits for a standby", RETURN_S, waits)
+        .await;
+    cluster.nodes[old].kill_all();
+    for (node, pid) in standbys.into_iter().zip(frozen) {
+        cluster.nodes[node].postgres.discard_receiver(pid);
+    }
+    cluster.await_primary(FAILOVER_S, |node| node != old).await;
+    let has_all = async || cluster.sql("SELECT count(*) FROM rows").await == "10";
+    cluster
+        .assert_eventually("all rows arrive", RETURN_S, has_all)
+        .await;
 }

@@ -7,6 +7,7 @@ mod installation;
 mod logins;
 mod resources;
 mod side_dirs;
+mod subscriptions;
 mod subtransactions;
 mod suspended;
 mod vip;
@@ -41,6 +42,7 @@ pub(super) struct Monitor {
     hold_library: Periodic<commit_hold::HoldLibrary>,
     hold_coverage: Periodic<commit_hold::HoldCoverage>,
     side_dirs: Periodic<side_dirs::SideDirs>,
+    subscriptions: Periodic<subscriptions::Subscriptions>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
     unopened: Periodic<subtransactions::UnopenedStandbys>,
@@ -57,6 +59,7 @@ impl Monitor {
             hold_library: Periodic::start(runtime, Default::default()),
             hold_coverage: Periodic::start(runtime, Default::default()),
             side_dirs: Periodic::start(runtime, Default::default()),
+            subscriptions: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
             unopened: Periodic::start(runtime, Default::default()),
@@ -80,6 +83,7 @@ impl Monitor {
             self.hold_library.update(input.clone(), observed.now),
             self.hold_coverage.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
+            self.subscriptions.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
             self.unopened.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
@@ -99,7 +103,10 @@ impl Monitor {
     }
 
     fn combine(&self) -> Option<Measurements> {
-        let (measured, _) = self.resources.value()?.clone();
+        let (mut measured, _) = self.resources.value()?.clone();
+        if let Some((server, subscriptions)) = measured.server.as_mut().zip(self.subscriptions.value()) {
+            server.weak_commits.extend_from_slice(subscriptions);
+        }
         let errors = [
             self.logins.error(),
             self.collations.error(),
@@ -107,6 +114,7 @@ impl Monitor {
             self.hold_library.error(),
             self.hold_coverage.error(),
             self.side_dirs.error(),
+            self.subscriptions.error(),
             self.suspended.error(),
             self.vip.error(),
             self.unopened.error(),

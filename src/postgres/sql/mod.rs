@@ -20,6 +20,7 @@ pub(super) mod routes;
 pub(super) mod session;
 pub(super) mod spare_connections;
 pub(super) mod startup;
+mod subscriptions;
 mod subtransactions;
 pub(super) mod values;
 

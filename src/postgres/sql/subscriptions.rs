@@ -1,0 +1,71 @@
+//! Makes the subscriptions of the local server wait for its standbys.
+//!
+//! By default a subscription confirms changes to its publisher that no standby has yet, and the publisher does not send them again.
+
+use super::connections::query;
+use super::measure::{SERVER_TIMEOUT, TIMEOUT};
+use super::session::with_timeout;
+use super::startup::Encoding;
+use super::values;
+use crate::{PostgresError, Session, UPGRADE_NAME};
+use std::fmt;
+
+/// The catalog stores the value as it was written.
+const ASYNCHRONOUS: &str = "SELECT s.oid, textsend(subname), textsend(datname) FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
+    WHERE lower(subsynccommit COLLATE \"C\") IN ('off', 'false', 'no', '0') AND subname::text <> $1 ORDER BY s.oid LIMIT 1000";
+
+/// A subscription with `synchronous_commit = off`.
+pub struct Subscription {
+    oid: u32,
+    name: Vec<u8>,
+    database: Vec<u8>,
+}
+
+impl fmt::Display for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [name, database] = [&self.name, &self.database].map(|name| String::from_utf8_lossy(name));
+        write!(
+            f,
+            "subscription {} in database {}",
+            name.escape_debug(),
+            database.escape_debug()
+        )
+    }
+}
+
+impl Session {
+    /// The subscriptions that wait for no standby by default, except those of a major upgrade.
+    pub async fn asynchronous_subscriptions(&self) -> Result<Vec<Subscription>, PostgresError> {
+        let what = "list its subscriptions";
+        let connecting = self.connections.spare_or_new();
+        let rows = query(connecting, TIMEOUT, what, ASYNCHRONOUS, &[&UPGRADE_NAME]).await?;
+        values::each(what, &rows, |row| {
+            Ok(Subscription {
+                oid: row.try_get(0)?,
+                name: row.try_get(1)?,
+                database: row.try_get(2)?,
+            })
+        })
+    }
+
+    /// Sets its `synchronous_commit` to `on`. This change waits for no standby, because the next primary would repeat it.
+    pub async fn make_synchronous(&self, subscription: &Subscription) -> Result<(), PostgresError> {
+        // As a replica, the session fires no event triggers.
+        let sql = format!(
+            "{SERVER_TIMEOUT}; SET LOCAL synchronous_commit = local; SET LOCAL session_replication_role = replica; \
+             DO $$ DECLARE target name; BEGIN FOR target IN SELECT subname FROM pg_subscription WHERE oid = {} LOOP \
+             EXECUTE format('ALTER SUBSCRIPTION %I SET (synchronous_commit = on)', target); END LOOP; END $$",
+            subscription.oid
+        );
+        let work = async {
+            let connected = self
+                .connections
+                .log_in_to(&subscription.database, Encoding::Bytes)
+                .await;
+            let connection =
+                connected.map_err(|(at, failure)| PostgresError::LogIn { at, why: failure.why })?;
+            connection.run("alter it", &sql).await
+        };
+        with_timeout("altering it", TIMEOUT, Box::pin(work)).await
+    }
+}
