@@ -296,7 +296,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         name: "fence",
         description: "The primary is unavailable, and enough standbys are reachable to find all acknowledged commits: disconnect them \
-            from it and start the failover without waiting for lease expiry.",
+            from it and start the failover.",
         evaluate: fence::fence,
         is_stuck: false,
     },

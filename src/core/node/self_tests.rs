@@ -276,7 +276,11 @@ impl SelfTester {
         // Without a majority, only this test shows that an idle stream still works.
         let is_unverified =
             observed.lacks_majority() && observed.probe().is_some_and(|probe| probe.is_streaming());
-        let agreed = observed.agreed_primary().filter(|_| is_unverified);
+        let agreed = if is_unverified {
+            observed.agreed_primary()
+        } else {
+            None
+        };
         let Some((holder, primary)) = observed
             .state
             .primacy

@@ -49,7 +49,11 @@ impl Connections {
         &self,
         log_in: impl Fn() -> F,
     ) -> Result<Connection, ConnectError> {
-        let is_refused = |answer: &Result<Connection, ConnectError>| matches!(answer, Err(failure) if failure.code == Some(SqlState::OUT_OF_MEMORY) && failure.why.starts_with(MESSAGE));
+        let is_refused = |answer: &Result<Connection, ConnectError>| {
+            answer
+                .as_ref()
+                .is_err_and(|failure| failure.code == Some(SqlState::OUT_OF_MEMORY))
+        };
         let first = log_in().await;
         if !is_refused(&first) {
             return first;
@@ -63,7 +67,11 @@ impl Connections {
         }
         tokio::time::sleep(RELEASE).await;
         let second = log_in().await;
-        if !is_refused(&second) || self.any_open().is_some() {
+        // Only a session could tell a translated message from a lack of private memory.
+        let is_full = second
+            .as_ref()
+            .is_err_and(|failure| failure.why.starts_with(MESSAGE));
+        if !is_full || self.any_open().is_some() {
             return second;
         }
         let postmaster = identity::postmaster(&self.data_dir).await;
