@@ -17,7 +17,7 @@
 //! Two passwords may be valid at a time, so that they can be changed while the group runs. All pairs of them are tried
 //! at once. A caller that fails receives no answer; the reason is only logged.
 
-use std::net::ToSocketAddrs;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use hmac::{Hmac, KeyInit, Mac};
@@ -52,6 +52,8 @@ pub(crate) struct Credentials {
     pub(crate) addr: String,
     /// Authorizes peers if no password is configured.
     authorize: Authorize,
+    /// The owner of the Raft directory; `None` in a check before the first start.
+    owner: Option<u32>,
     secrets: RwLock<Arc<Secrets>>,
 }
 
@@ -98,6 +100,7 @@ impl Credentials {
             name: settings.name.clone(),
             addr,
             authorize,
+            owner: std::fs::metadata(&settings.data_dir).ok().map(|dir| dir.uid()),
             secrets: RwLock::new(Arc::new(secrets)),
         })
     }
@@ -109,31 +112,19 @@ impl Credentials {
             .clone()
     }
 
-    /// Without a password and certificates, which is possible only on one machine, checks that the caller belongs to root, to this user,
-    /// or to the user who runs one of the partners.
+    /// Without a password and certificates, which is possible only on one machine, checks that the other end of an accepted connection
+    /// belongs to root or to this node's user. Any user can listen at the address of a member that is down.
     pub(crate) async fn check_user(&self, tcp: &TcpStream) -> Result<(), Refusal> {
         let secrets = self.secrets();
         if !secrets.passwords.is_empty() || !secrets.tls.authorities.is_empty() {
             return Ok(());
         }
-        let (client, server) = (tcp.peer_addr()?, tcp.local_addr()?);
-        let is_admitted = move || -> std::io::Result<bool> {
-            let Some(uid) = sockets::client_user(client, server)? else {
-                return Err(std::io::ErrorKind::ConnectionReset.into());
-            };
-            if uid == 0 || uid == nix::unistd::geteuid().as_raw() {
-                return Ok(true);
-            }
-            let partners = secrets
-                .partners
-                .iter()
-                .flat_map(|it| it.to_socket_addrs())
-                .flatten();
-            let mut listeners = partners.flat_map(sockets::listeners).flatten();
-            Ok(listeners.any(|listener| listener.uid == uid))
+        let (other, own) = (tcp.peer_addr()?, tcp.local_addr()?);
+        let found = tokio::task::spawn_blocking(move || sockets::client_user(other, own)).await;
+        let Some(uid) = found.map_err(std::io::Error::from)?? else {
+            return Err(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
         };
-        let checked = tokio::task::spawn_blocking(is_admitted).await;
-        if checked.map_err(std::io::Error::from)?? {
+        if uid == 0 || uid == nix::unistd::geteuid().as_raw() || Some(uid) == self.owner {
             Ok(())
         } else {
             Err(Refusal::OtherUser)
@@ -271,6 +262,9 @@ pub(crate) async fn call(
 ) -> Result<(Frames, Greeting), Refusal> {
     let secrets = mine.secrets();
     let stream = secrets.tls.connector.connect(server_name(), tcp).await?;
+    if mine.owner.is_some() {
+        mine.check_user(stream.get_ref().0).await?;
+    }
     let Unauthenticated {
         mut frames,
         binding,
@@ -653,6 +647,26 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
+    async fn without_a_password_a_member_calls_no_peer_of_another_user() {
+        // Only root can create another user's socket.
+        let own = nix::unistd::setfsuid(65_534.into());
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        let is_other = nix::unistd::setfsuid(own) != own;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let theirs = socket.connect(listener.local_addr().unwrap()).await.unwrap();
+        let (tcp, _) = listener.accept().await.unwrap();
+        let settings = Settings {
+            data_dir: "/".into(),
+            ..settings(&[], "a", None)
+        };
+        let a = Arc::new(Credentials::new(&settings, "a:1".to_owned(), Arc::new(|_, _, _| Ok(()))).unwrap());
+        let b = credentials(&[], "b", None);
+        let calling = call(&a, identity(&a), tcp, 42, Lane::Message, "b:1");
+        let (outcome, _) = tokio::join!(calling, called(&b, theirs));
+        assert_eq!(matches!(outcome, Err(Refusal::OtherUser)), is_other);
+    }
+
+    #[tokio::test]
     async fn both_sides_reject_a_different_password() {
         for (mine, theirs) in [
             (&["x"][..], &["y"][..]),
@@ -871,6 +885,7 @@ pub(crate) mod tests {
         let lying = |files: TlsFiles| {
             let honest = credentials(&["x"], "somebody", Some(files));
             Arc::new(Credentials {
+                owner: None,
                 cluster: "demo".to_owned(),
                 name: "a".to_owned(),
                 addr: "a:1".to_owned(),

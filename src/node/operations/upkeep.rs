@@ -80,7 +80,10 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
         }
         let config = configuration.as_ref().map_or(&bootstrap.dcs, |(text, _)| text);
         let parameters = parameters.unwrap_or_default();
-        let settings = config::settings(config).unwrap_or_default();
+        let settings = config::settings(config).map_err(|why| {
+            let why = Vec::from_iter(why.iter().map(ToString::to_string)).join("; ");
+            transient!("bootstrap.from_backup: the saved dynamic configuration is invalid: {why}")
+        })?;
         let former = former_rules::with_shared(parameters.access_rules.clone(), &settings);
         former_rules::require_kept(&source, &settings, former)?;
         initial = parameters.isolate(config);
