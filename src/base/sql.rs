@@ -54,6 +54,8 @@ const ORDINARY: &[(&str, &str)] = &[
     ("role", "none"),
     ("search_path", "pg_catalog"),
     ("local_preload_libraries", ""),
+    // A standby may have to be rewound before a restarted primary admits clients.
+    ("matriarch.early_login", "on"),
     // The callers enforce their own deadlines.
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),

@@ -10,13 +10,16 @@
 //! A deferred cancel ends with its request, so it never turns a commit into an error, but it still stops a procedure that commits in a
 //! loop. No other signal is touched.
 //!
-//! One build serves every supported version, without PostgreSQL's headers. It reads no structure of the server, and uses only functions
-//! and variables that are the same in all of them, except for the arguments of `ProcessUtility_hook`. It answers PostgreSQL's ABI check
+//! One build serves every supported version, without PostgreSQL's headers. It reads only the first members of the server's structures, and uses only functions
+//! and variables that are the same in all of them, except where it tests the version. It answers PostgreSQL's ABI check
 //! with the server's own values, so the daemon loads it only into versions that were tested. It needs no particular C library.
 //!
 //! Safety: a backend has one thread. PostgreSQL raises errors with `longjmp`, so no function here may own a value with a destructor.
 #![cfg(not(test))]
 #![no_std]
+
+mod login;
+mod session_state;
 
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
@@ -135,6 +138,8 @@ unsafe extern "C" fn _PG_init() {
         if MyProcPort.is_null() {
             return;
         }
+        login::await_standby();
+        session_state::install();
         RegisterXactCallback(on_transaction_event, null_mut());
         NEXT_EXECUTOR_START = ExecutorStart_hook.unwrap_or(standard_ExecutorStart);
         ExecutorStart_hook = Some(on_executor_start);
@@ -154,10 +159,17 @@ unsafe extern "C" fn _PG_init() {
         NEXT_SIGNAL_HANDLER = action.handler.replace(on_cancel);
         sigaction(SIGINT, &action, null_mut());
 
+        send(b'S', ANNOUNCEMENT);
+    }
+}
+
+/// Queues a message for the client.
+unsafe fn send(kind: u8, body: &[u8]) {
+    unsafe {
         if FrontendProtocol >= PROTOCOL_3 {
             let mut buffer = [0; 8];
-            pq_beginmessage(&mut buffer, b'S');
-            pq_sendbytes(&mut buffer, ANNOUNCEMENT.as_ptr(), ANNOUNCEMENT.len() as c_int);
+            pq_beginmessage(&mut buffer, kind);
+            pq_sendbytes(&mut buffer, body.as_ptr(), body.len() as c_int);
             pq_endmessage(&mut buffer);
         }
     }

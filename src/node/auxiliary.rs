@@ -217,6 +217,7 @@ impl Auxiliary {
             is_awaited: false,
             restore: matriarch_postgres::RestoreGate::Closed,
             closes: false,
+            holds_logins: false,
             cluster: None,
         }
     }

@@ -213,6 +213,10 @@ impl PostgresOps {
                 .entry("synchronized_standby_slots".to_owned());
             counted.or_insert_with(|| slots.clone());
         }
+        if wanted.holds_logins {
+            let name = "matriarch.hold_logins".to_owned();
+            effective.parameters.insert(name, "on".to_owned());
+        }
         if wanted.closes {
             if self.postgres.version().major >= 17 {
                 // The daemon's own logins must not write either.

@@ -30,6 +30,8 @@ const LOST: Duration = Duration::from_secs(30);
 const OLDEST_EVERY_MS: u64 = 5_000;
 /// Interval of checks which segment a server that is not consistent yet waits for, ms.
 const RECOVERY_EVERY_MS: u64 = 3_000;
+/// Time from a start until a server that accepts no connections is probed by its files, ms.
+const UNOPENED_AFTER_MS: u64 = 1_000;
 /// Time from the first answer to the first renewal of the spare connections, and the interval of further ones, ms.
 const FIRST_LOGIN_MS: u64 = 2_000;
 const LOGIN_INTERVAL_MS: u64 = 30_000;
@@ -127,6 +129,7 @@ pub async fn run(
     let mut pause_ms = STARTING.first_ms;
     let mut login_at = Moment(0);
     let mut recovery_at = Moment(0);
+    let mut unopened_at = Moment(0);
     let mut asking = None;
     let mut files = Files::default();
     loop {
@@ -148,6 +151,7 @@ pub async fn run(
             asked_at = now;
             login_at = now.plus(FIRST_LOGIN_MS);
             recovery_at = now.plus(RECOVERY_EVERY_MS);
+            unopened_at = now.plus(UNOPENED_AFTER_MS);
             asking = None;
             files = Files::default();
         }
@@ -181,6 +185,14 @@ pub async fn run(
             recovery_at = now.plus(RECOVERY_EVERY_MS);
             awaited_wal = watch_recovery(&postgres, awaited_wal, now).await;
         }
+        let is_unopened = answer.is_none() && status == Some(ServerStatus::Starting);
+        let mut unopened = before.unopened.clone().filter(|_| same);
+        if is_unopened && now >= unopened_at {
+            unopened_at = now.plus(settings.latest().report_interval_ms);
+            let near = unopened.and_then(|probe| probe.received);
+            let found = tokio::time::timeout(LOST, postgres.probe_unopened(running, near)).await;
+            unopened = found.ok().and_then(Result::ok).flatten().map(Arc::new);
+        }
         let next = match answer {
             Some(probe) => Probed {
                 postmaster: pid,
@@ -193,6 +205,7 @@ pub async fn run(
             None => Probed {
                 asked_at,
                 awaited_wal,
+                unopened,
                 ..before.unanswered(pid, status, clock::now())
             },
         };
@@ -206,7 +219,7 @@ pub async fn run(
             // It has a timeout, and nothing waits for it.
             tokio::spawn(async move { session.connections.renew_spares().await });
         }
-        let answer = next.probe.clone().filter(|_| answered);
+        let answer = next.probe.clone().filter(|_| answered).or(next.unopened.clone());
         publish.send_modify(|probed| {
             let known = std::mem::replace(probed, next);
             if known.postmaster == probed.postmaster {

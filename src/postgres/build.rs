@@ -16,7 +16,7 @@ const OPTIONS: [&str; 6] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={SOURCE}");
+    println!("cargo::rerun-if-changed=../hold");
     let mut rustc = Command::new(var("RUSTC")?);
     rustc
         .args([

@@ -32,7 +32,7 @@ impl MoveError {
             Self::Fixed(Fixed::NotFollowed) => "not_followed",
             Self::Fixed(Fixed::Busy) => "busy",
             Self::Fixed(Fixed::Lost | Fixed::Unreadable | Fixed::NotExamined) => "unreadable",
-            Self::Fixed(Fixed::Implicit | Fixed::Loaded | Fixed::Sequence) => "functions",
+            Self::Fixed(Fixed::Implicit | Fixed::Changed | Fixed::Loaded | Fixed::Sequence) => "functions",
             Self::Fixed(Fixed::Listens) => "listens",
             Self::Fixed(Fixed::Temporary) => "temporary",
             Self::Fixed(Fixed::Locks) => "locks",

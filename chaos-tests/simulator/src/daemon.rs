@@ -410,6 +410,7 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
             conninfo: conninfo(pg.upstream.filter(|_| standby)),
             restarts: false,
             cluster: None,
+            holds_logins: false,
             fsync: true,
             full_pages: true,
         },

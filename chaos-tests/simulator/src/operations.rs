@@ -168,6 +168,7 @@ fn inspect(world: &mut World, n: usize) {
     let found = if pg.present {
         DataDir::Present(Control {
             recovery_timeline: Timeline(0),
+            consistent_at: None,
             system_id: pg.system.0,
             timeline: pg.timeline(),
             state: String::new(),

@@ -248,6 +248,35 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
     );
 
     cancels_at_any_moment_are_reported_truthfully(&cluster, &direct).await;
+    a_restart_shows_no_row_before_a_standby_has_it(&mut cluster, primary).await;
+}
+
+/// Crash recovery makes a waiting commit visible.
+async fn a_restart_shows_no_row_before_a_standby_has_it(cluster: &mut TestCluster, primary: usize) {
+    const ROW: &str = "SELECT FROM t WHERE id = -1000";
+    let freeze = |standby: &usize| cluster.nodes[*standby].postgres.freeze_receiver();
+    let receivers: Vec<i32> = cluster.others(primary).iter().map(freeze).collect();
+    let direct = cluster.nodes[primary].postgres.client_config();
+    let _lost = Waiting::start(cluster, primary, &direct, "", "INSERT INTO t VALUES (-1000)").await;
+    let logged = cluster.nodes[primary].log().len();
+    cluster.nodes[primary].postgres.kill_postmaster();
+    for expected in ["accepting writes", "continuing after a restart of the daemon"] {
+        let has_logged = async || cluster.nodes[primary].log_since(logged).contains(expected);
+        cluster.until(expected, RETURN_S, has_logged).await;
+        if expected == "accepting writes" {
+            cluster.nodes[primary].kill_daemon();
+            cluster.nodes[primary].start();
+        }
+    }
+    let refusal = direct.connect(NoTls).await.map(drop).unwrap_err();
+    assert_eq!(refusal.code(), Some(&SqlState::CANNOT_CONNECT_NOW));
+    let operator = connect(direct.clone().options("-c matriarch.early_login=on")).await;
+    operator.query_one(ROW, &[]).await.unwrap();
+
+    let thaw = async { receivers.into_iter().for_each(processes::thaw) };
+    let (client, ()) = tokio::join!(connect(&direct), thaw);
+    client.query_one(ROW, &[]).await.unwrap();
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
 }
 
 /// Cancels a session a thousand times a second. A commit must fail if and only if its row is absent.

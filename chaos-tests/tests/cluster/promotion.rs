@@ -194,30 +194,60 @@ async fn a_former_primary_with_an_incomplete_record_streams_from_an_idle_primary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_with_many_subtransactions_does_not_keep_all_standbys_from_opening() {
-    let mut cluster = TestCluster::start(3, Options::synchronous("quorum")).await;
-    let primary = cluster.await_converged(RETURN_S).await;
-    let node = &cluster.nodes[primary];
-    cluster.sql("CREATE TABLE t (n int)").await;
-    let reader = session(node, "BEGIN; SELECT FROM t").await;
-    let savepoints = "SAVEPOINT s; INSERT INTO t VALUES (1); ".repeat(70);
-    let writer = session(node, &format!("BEGIN; {savepoints} CHECKPOINT")).await;
-    for standby in cluster.others(primary) {
-        cluster.await_streaming(standby, RETURN_S).await;
-        cluster.nodes[standby].postgres.sql("CHECKPOINT").await.unwrap();
+async fn standbys_that_many_subtransactions_keep_from_opening_acknowledge_commits_and_are_promoted() {
+    for mode in ["quorum", "off"] {
+        let options = Options {
+            shared_parameters: vec!["max_prepared_transactions: 2"],
+            ..Options::synchronous(mode).with("synchronous_mode_strict: true")
+        };
+        let mut cluster = TestCluster::start(3, options).await;
+        let primary = cluster.await_converged(RETURN_S).await;
+        let standbys = cluster.others(primary);
+        cluster.sql("CREATE TABLE t (n int)").await;
+        let savepoints = "SAVEPOINT s; INSERT INTO t VALUES (1); ".repeat(70);
+        let prepare = format!("BEGIN; {savepoints} PREPARE TRANSACTION 'x'");
+        let writer = session(&cluster.nodes[primary], &prepare).await;
+        let position = cluster.sql("CHECKPOINT; SELECT pg_current_wal_flush_lsn()").await;
+        let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
+        for standby in &standbys {
+            let server = &cluster.nodes[*standby].postgres;
+            let is_there = async || server.sql(&has_replayed).await.as_deref() == Ok("t");
+            cluster
+                .until("the checkpoint is replayed", RETURN_S, is_there)
+                .await;
+            server.sql("CHECKPOINT").await.unwrap();
+        }
+        for standby in &standbys {
+            cluster.nodes[*standby].kill_all();
+            cluster.nodes[*standby].start();
+            let rest = &cluster.nodes[*standby].rest;
+            let is_starting = async || rest.patroni("/state").await.as_deref() == Some("starting");
+            cluster.until("the standby starts", RETURN_S, is_starting).await;
+        }
+        let are_counted = async || {
+            let conditions = cluster.nodes[primary].rest.conditions().await.unwrap_or_default();
+            let counted = conditions
+                .iter()
+                .filter(|it| it.message.contains("it counts as a standby"));
+            let is_exposed = conditions.iter().any(|it| it.code == Code::NoFailureTolerance);
+            counted.count() == 2 && !is_exposed
+        };
+        cluster.until("both standbys count", RETURN_S, are_counted).await;
+        writer.batch_execute("INSERT INTO t VALUES (2)").await.unwrap();
+        let is_sent = "SELECT bool_and(flush_lsn = pg_current_wal_flush_lsn()) FROM pg_stat_replication";
+        let is_sent = async || cluster.sql(is_sent).await == "t";
+        cluster.until("the row is replicated", RETURN_S, is_sent).await;
+        for standby in &standbys {
+            cluster.nodes[*standby].postgres.sql("SELECT").await.unwrap_err();
+        }
+
+        cluster.nodes[primary].kill_all();
+        cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+        cluster.sql("COMMIT PREPARED 'x'").await;
+        assert_eq!(cluster.sql("SELECT sum(n) FROM t").await, "72");
+        cluster.nodes[primary].start();
+        cluster.await_converged(RETURN_S).await;
     }
-    for standby in cluster.others(primary) {
-        cluster.nodes[standby].kill_all();
-        cluster.nodes[standby].start();
-        let is_starting =
-            async || cluster.nodes[standby].rest.patroni("/state").await.as_deref() == Some("starting");
-        cluster.until("the standby starts", RETURN_S, is_starting).await;
-    }
-    cluster
-        .until("the writer is terminated", RETURN_S, async || writer.is_closed())
-        .await;
-    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
-    reader.batch_execute("COMMIT").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

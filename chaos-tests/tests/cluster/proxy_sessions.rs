@@ -81,6 +81,54 @@ async fn idle_session(node: &Node, number: usize) -> (Client, tokio_postgres::St
     (client, statement)
 }
 
+/// What creates an object, how a session uses it, what then happens to it, and whether that session is moved.
+const CHANGES: [(&str, &str, &str, bool); 5] = [
+    (
+        "CREATE VIEW gone AS SELECT set_config('app.gone', '1', false)",
+        "TABLE gone",
+        "DROP VIEW gone",
+        true,
+    ),
+    (
+        "CREATE FUNCTION kept() RETURNS text LANGUAGE sql AS $$ SELECT set_config('app.gone', '1', false) $$",
+        "SELECT kept()",
+        "CREATE FUNCTION unused() RETURNS int LANGUAGE sql AS 'SELECT 1'; DROP FUNCTION unused",
+        true,
+    ),
+    (
+        "CREATE FUNCTION replaced() RETURNS void LANGUAGE sql AS 'SELECT setseed(0)'",
+        "SELECT replaced()",
+        "CREATE OR REPLACE FUNCTION replaced() RETURNS void LANGUAGE sql AS 'SELECT'",
+        false,
+    ),
+    (
+        "CREATE FUNCTION dropped() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0); END'",
+        "SELECT dropped()",
+        "DROP FUNCTION dropped",
+        false,
+    ),
+    (
+        "CREATE FUNCTION fired() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0); RETURN NULL; END'; \
+         CREATE TABLE t (); CREATE TRIGGER t AFTER INSERT ON t EXECUTE FUNCTION fired()",
+        "INSERT INTO t DEFAULT VALUES",
+        "DROP FUNCTION fired CASCADE",
+        false,
+    ),
+];
+
+/// A session for each of [`CHANGES`].
+async fn sessions_with_changed_objects(primary: &Node, node: &Node) -> Vec<Client> {
+    let mut clients = Vec::new();
+    for (create, used, change, _) in CHANGES {
+        let client = session(node).await.unwrap();
+        primary.postgres.sql(create).await.unwrap();
+        client.batch_execute(used).await.unwrap();
+        primary.postgres.sql(change).await.unwrap();
+        clients.push(client);
+    }
+    clients
+}
+
 /// A session in another database, in which a view has set `app.tenant` to 8.
 async fn tenant_session(primary: &Node, node: &Node) -> Client {
     primary.postgres.sql("CREATE DATABASE tenants").await.unwrap();
@@ -176,6 +224,7 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     let listener = session(&cluster.nodes[to]).await.unwrap();
     listener.batch_execute("LISTEN x").await.unwrap();
     let tenant = tenant_session(&cluster.nodes[old], &cluster.nodes[third]).await;
+    let changed = sessions_with_changed_objects(&cluster.nodes[old], &cluster.nodes[third]).await;
     // Six of them run short transactions continuously.
     let stop = Arc::new(AtomicBool::new(false));
     let mut at_work = Vec::new();
@@ -196,6 +245,13 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     cluster.switch_over(old, to).await;
     cluster.await_primary(FAILOVER_S, |node| node == to).await;
     assert_state_is_kept(&sessions).await;
+    for (client, (_, used, _, is_moved)) in changed.iter().zip(CHANGES) {
+        let shown = client
+            .query_one("SELECT current_setting('app.gone', true)", &[])
+            .await;
+        let shown = shown.ok().map(|row| row.get::<_, Option<String>>(0));
+        assert_eq!(shown, is_moved.then(|| Some("1".to_owned())), "{used}");
+    }
     assert_eq!(
         tenant
             .query_one("SHOW app.tenant", &[])

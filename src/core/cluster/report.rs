@@ -244,6 +244,9 @@ pub struct PostgresReport {
     /// Standby: it has had neither a stream nor a majority for `standby_isolation_timeout`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_isolated: bool,
+    /// Standby: it accepts no connections, or was stopped for that reason, but its data is consistent. `received` is read from its disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unopened: bool,
 }
 
 impl PostgresReport {
@@ -262,6 +265,11 @@ impl PostgresReport {
             .map(|(name, ..)| name.as_str())
     }
 
+    /// Whether it is a standby that can acknowledge commits and be promoted, as far as its server is concerned.
+    pub fn is_standby(&self) -> bool {
+        self.is_unopened || self.role == Role::Replica && self.state == PostgresState::Running
+    }
+
     /// Whether it is a standby that receives WAL from another server now.
     pub fn is_streaming(&self) -> bool {
         self.replication_state.as_deref() == Some("streaming")
@@ -275,6 +283,7 @@ impl PostgresReport {
             || (self.wal_end, self.reading_wal, self.diverged)
                 != (next.wal_end, next.reading_wal, next.diverged)
             || self.has_many_orphans != next.has_many_orphans
+            || self.is_unopened != next.is_unopened
             || self.checkpointed != next.checkpointed
             || self.streamed_in != next.streamed_in
             || self.replication_state != next.replication_state

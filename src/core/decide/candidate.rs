@@ -10,9 +10,7 @@ use super::defects::{self, Defect};
 use super::rules::healthy_epoch;
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
-use crate::cluster::{
-    FAILED_MS, Fitness, Lsn, MemberName, PostgresState, Refusal, Role, Test, WalEnd, refusal,
-};
+use crate::cluster::{FAILED_MS, Fitness, Lsn, MemberName, Refusal, Test, WalEnd, refusal};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.
@@ -115,7 +113,7 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
         .fresh(name)
         .and_then(|received| received.report.postgres.as_ref());
     // Only a preference: roles are replicated, so usually all members are locked out, and one must become primary.
-    let locked_out = postgres.is_some_and(|postgres| postgres.locked_out);
+    let locked_out = postgres.is_some_and(|postgres| postgres.locked_out || postgres.is_unopened);
     let replayed = postgres.and_then(|postgres| postgres.replayed);
     (
         Reverse(end),
@@ -190,6 +188,10 @@ pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) ->
 fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<Candidate, Refusal> {
     let received = check_eligibility(view, name, checks)?;
     let found = check_standby(view, received)?;
+    let postgres = received.report.postgres.as_ref();
+    if checks == Checks::ButLag && postgres.is_some_and(|postgres| postgres.is_unopened) {
+        return Err(refusal!("it does not accept connections yet"));
+    }
     if checks == Checks::All {
         check_lag(view, &found)?;
     }
@@ -256,7 +258,7 @@ fn check_standby(view: &View<'_>, received: &ReceivedReport) -> Result<Candidate
         .postgres
         .as_ref()
         .ok_or_else(|| refusal!("it has not reported the state of PostgreSQL"))?;
-    if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
+    if !postgres.is_standby() {
         return Err(refusal!(
             "it is not a running standby (state: {})",
             postgres.state.word()

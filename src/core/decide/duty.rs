@@ -72,6 +72,8 @@ pub struct Local<'a> {
     pub lease_until: Moment,
     /// The running PostgreSQL was started by others (adopted), and the cluster has not changed it yet.
     pub is_adopted: bool,
+    /// The server is a consistent standby that accepts no connections, or was stopped as one.
+    pub is_unopened: bool,
     /// The daemon is stopping.
     pub leaving: bool,
     /// The cluster is paused, and this node has no action of its own to complete.
@@ -247,7 +249,9 @@ fn duty_of_holder(
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
         _ if *local.data == Data::Unknown => Duty::Wait("inspecting the data directory".to_owned()),
-        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to report its role".to_owned()),
+        (Process::Up(None), _) if !local.is_unopened => {
+            Duty::Wait("waiting for PostgreSQL to report its role".to_owned())
+        }
         _ if leased => Duty::BecomePrimary {
             epoch,
             origin,
@@ -298,7 +302,7 @@ fn is_switching_over(state: &State, me: &MemberName, epoch: Epoch) -> bool {
 
 /// No primary may write. Every copy of the data promises, and one that is down starts as a standby without upstream
 /// so that it can be promoted. The last primary stays down: it may be started again, and its end of log is already
-/// known.
+/// known. So does a standby that would not open, which its promotion starts.
 fn duty_while_fencing(
     state: &State,
     local: &Local<'_>,
@@ -318,12 +322,14 @@ fn duty_while_fencing(
             Duty::Wait("there is no primary to clone from".to_owned())
         }
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
-        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to report its role".to_owned()),
+        (Process::Up(None), _) if !local.is_unopened => {
+            Duty::Wait("waiting for PostgreSQL to report its role".to_owned())
+        }
         _ if local.promised != (epoch, true) => Duty::Promise(epoch),
         (Process::Down, _) if holder == local.me && state.is_confirmed() => {
             Duty::Wait("waiting to be restarted as the primary or as a standby".to_owned())
         }
-        (Process::Down, _) => Duty::StandbyWithoutUpstream,
+        (Process::Down, _) if !local.is_unopened => Duty::StandbyWithoutUpstream,
         _ => Duty::Wait(format!(
             "it has stopped streaming from the former primary for a failover (epoch {epoch})"
         )),

@@ -32,8 +32,8 @@ use super::switchover;
 use super::sync;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    Act, Epoch, EpochClaim, FAILED_MS, Fitness, Incarnation, Member, MemberName, Moment, PostgresState,
-    Promise, Reachability, Role, State, Test, WalEnd,
+    Act, Epoch, EpochClaim, FAILED_MS, Fitness, Incarnation, Member, MemberName, Moment, PostgresReport,
+    PostgresState, Promise, Reachability, State, Test, WalEnd,
 };
 
 /// How long to wait for the proof before a returned last primary is started again.
@@ -294,7 +294,7 @@ fn is_readable(received: &ReceivedReport) -> bool {
 
 pub(super) fn is_standby(received: &ReceivedReport) -> bool {
     let postgres = received.report.postgres.as_ref();
-    postgres.is_some_and(|p| p.role == Role::Replica && p.state == PostgresState::Running)
+    postgres.is_some_and(PostgresReport::is_standby)
 }
 
 pub(super) fn could_lead(view: &View<'_>, member: &Member) -> bool {

@@ -555,9 +555,8 @@ fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&Member
         .filter_map(|name| view.fresh(name))
         .any(|received| {
             received.report.postgres.as_ref().is_some_and(|postgres| {
-                let running = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
                 let is_final = received.at >= ended_at && !postgres.is_streaming();
-                running && !is_final
+                postgres.is_standby() && !is_final
             })
         })
 }

@@ -86,6 +86,7 @@ impl Scenario {
             lease_epoch: self.local.lease_epoch,
             lease_until: self.local.lease_until,
             is_adopted: self.local.is_adopted,
+            is_unopened: false,
             leaving: self.local.leaving,
             is_unmanaged: self.state.pause.is_on(),
             is_standby_cluster: self.settings.standby_cluster.is_some(),

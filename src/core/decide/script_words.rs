@@ -207,6 +207,11 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
             postgres.role = role(value);
         }
         "starting" => postgres.state = PostgresState::Starting,
+        "unopened" => {
+            postgres.state = PostgresState::Starting;
+            postgres.replayed = None;
+            postgres.is_unopened = true;
+        }
         "down" => postgres.state = PostgresState::Crashed,
         "timeline" => postgres.timeline = Some(timeline(value)),
         "at" => postgres.location = Some(value.parse().unwrap()),

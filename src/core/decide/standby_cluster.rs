@@ -226,7 +226,6 @@ fn end(view: &View<'_>, holder: &MemberName) -> Option<Verdict> {
     let received = view.holding()?;
     let own = received.report.postgres.as_ref().and_then(|postgres| {
         let member = view.state.member(holder)?;
-        let runs = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
         let may =
             is_promotable(member) && member.fitness == Fitness::Fit && received.report.unpromotable.is_none();
         let candidate = candidate::Candidate {
@@ -234,7 +233,7 @@ fn end(view: &View<'_>, holder: &MemberName) -> Option<Verdict> {
             last_lsn: last_lsn(postgres)?,
             has_streamed: true,
         };
-        (runs && may).then_some(candidate)
+        (postgres.is_standby() && may).then_some(candidate)
     });
     let Some(next) = own.or_else(|| candidate::candidates(view).into_iter().next()) else {
         return wait(format!(

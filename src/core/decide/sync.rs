@@ -290,10 +290,7 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
     let fenced = promise.filter(|promise| Some(promise.epoch) == view.state.primacy.fencing());
     let limit = fenced.map(|promise| promise.end.lsn);
     let is_eligible = |member: &Member, received: &ReceivedReport, _| {
-        let running = received.report.postgres.as_ref().is_some_and(|postgres| {
-            postgres.role == crate::cluster::Role::Replica
-                && postgres.state == crate::cluster::PostgresState::Running
-        });
+        let running = super::fence::is_standby(received);
         // A standby ahead of the winner must be rewound first and is then another copy.
         let own = received.report.postgres.as_ref().and_then(last_lsn);
         let settled = limit.is_none_or(|limit| own.is_some_and(|own| own <= limit));

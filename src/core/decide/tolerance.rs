@@ -6,9 +6,7 @@ use super::defects::{Defect, defects};
 use super::rules::{Verdict, plan};
 use super::view::{ReceivedReport, View, last_lsn};
 use crate::cluster::apply::apply;
-use crate::cluster::{
-    Command, MemberName, Moment, PostgresState, Promise, Quorum, Report, Role, Settings, State, Vote, WalEnd,
-};
+use crate::cluster::{Command, MemberName, Moment, Promise, Quorum, Report, Settings, State, Vote, WalEnd};
 use std::collections::BTreeMap;
 
 /// The time at which the member is lost.
@@ -126,7 +124,9 @@ pub fn outage_without(
 /// The end of a running standby's WAL.
 fn wal_end(report: &Report) -> Option<WalEnd> {
     let postgres = report.postgres.as_ref()?;
-    (postgres.role == Role::Replica && postgres.state == PostgresState::Running).then_some(())?;
+    if !postgres.is_standby() {
+        return None;
+    }
     Some(WalEnd {
         timeline: postgres.timeline?,
         lsn: last_lsn(postgres)?,

@@ -331,10 +331,7 @@ pub fn leads(state: &State, report: &Report, epoch: Epoch) -> bool {
 /// Whether a report shows a standby that streams from the primary of `epoch` now.
 pub fn streams(report: &Report, epoch: Epoch) -> bool {
     report.postgres.as_ref().is_some_and(|postgres| {
-        postgres.role == Role::Replica
-            && postgres.state == PostgresState::Running
-            && postgres.streamed_in == Some(epoch)
-            && postgres.is_streaming()
+        postgres.is_standby() && postgres.streamed_in == Some(epoch) && postgres.is_streaming()
     })
 }
 

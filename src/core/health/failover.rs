@@ -2,7 +2,7 @@
 
 use super::{Evidence, list, measurements, running, server, size};
 use crate::cluster::{
-    Code, Condition, Fitness, LASTING_MS, MemberName, Pause, PostgresState, Report, Severity, Test, Topic,
+    Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic,
 };
 use crate::decide::defects::{Defect, defects};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
@@ -243,17 +243,10 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
     if running(report).is_none() {
         let why = report.unpromotable.as_ref().or(report.activity.as_ref());
         let mut why = why.map_or_else(String::new, |why| format!(": {why}"));
-        let servers = evidence
-            .reports
-            .values()
-            .filter_map(|other| other.postgres.as_ref());
-        let mut senders = servers.flat_map(|server| &server.senders);
-        if postgres.state == PostgresState::Starting
-            && senders.any(|sender| sender.streaming && sender.name == report.member().as_str())
-        {
+        if postgres.is_unopened {
             why.push_str(
-                ". Hint: it receives WAL; if it stays in this state, end the oldest writing transactions on the primary, because one with \
-                 more than 64 subtransactions keeps a standby from accepting connections",
+                "; it counts as a standby, but takes no readers. Hint: end the oldest writing or prepared transactions on the primary, \
+                 because one with more than 64 subtransactions keeps a standby from accepting connections",
             );
         }
         return add(

@@ -68,6 +68,8 @@ pub(super) struct DataDirStatus {
     pub(super) redo: Option<Lsn>,
     /// Whether it was a standby when it last ran, or will be one at its next start.
     pub(super) standby: bool,
+    /// Whether its server accepts no connections although it is a consistent standby, or did not when it stopped.
+    pub(super) is_unopened: bool,
     /// The timeline that its marker names.
     pub(super) lineage: Option<Lineage>,
     /// Dynamic configuration for a cluster that is bootstrapped from this existing data.
@@ -85,6 +87,7 @@ impl DataDirStatus {
         self.last_read = None;
         self.redo = None;
         self.foreign = None;
+        self.is_unopened = false;
         self.founding = founding;
         let unfinished = match ledger.doing {
             Some(DataOperation::Bootstrap) => Some("bootstrap was interrupted"),

@@ -33,11 +33,17 @@ impl Core {
             lease_epoch: observed.lease.epoch,
             lease_until: observed.lease.until,
             is_adopted: self.runs_adopted(observed),
+            is_unopened: self.is_unopened(observed),
             leaving: self.is_leaving(),
             is_unmanaged: self.leaves_alone(observed),
             is_standby_cluster: observed.settings.standby_cluster.is_some(),
             upstream_id: ledger.upstream_id,
         }
+    }
+
+    /// Whether this is a standby of this cluster that is promoted without accepting a connection first.
+    pub(super) fn is_unopened(&self, observed: &Observation) -> bool {
+        self.data.is_unopened && self.role.epoch().is_none() && !self.runs_adopted(observed)
     }
 
     /// Until the agreed state is known only the lease counts: a primary taken over from an earlier daemon may run until it expires.

@@ -284,6 +284,9 @@ impl Core {
             Operation::SyncStandbySlots(work) => self.forget_dismissed(Some(work)),
             Operation::Prepare { epoch, before, .. } => self.on_checkpoint(*epoch, before, observed),
             Operation::Configure { .. } => {
+                if observed.holds_logins() {
+                    self.actions.push(Action::Probe);
+                }
                 let due = self.callbacks.reloaded();
                 self.actions.call_back(due);
             }

@@ -126,7 +126,7 @@ impl Impostors {
 fn reported_position(aged: &AgedReport) -> Option<(Lsn, u64)> {
     let postgres = aged.report.postgres.as_ref()?;
     let reached = match postgres.state {
-        PostgresState::Running => postgres.received.max(postgres.replayed)?,
+        PostgresState::Running | PostgresState::Starting => postgres.received.max(postgres.replayed)?,
         PostgresState::Stopped | PostgresState::Crashed => Lsn::default(),
         _ => return None,
     };

@@ -80,7 +80,8 @@ pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
 pub use operation::{
-    Before, Cutover, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, TargetWork, VersionChange,
+    Before, Cutover, DesiredConfig, Operation, OperationResult, Slot, Source, Standby, Stop, TargetWork,
+    VersionChange,
 };
 pub use primary::Primary;
 pub use report::info;
@@ -719,8 +720,13 @@ impl Core {
         }
     }
 
-    /// Whether acknowledged commits are safe.
+    /// Whether acknowledged commits are safe, and the server admits clients.
     fn gate_is_open(&self, observed: &Observation) -> bool {
+        self.is_replicated(observed) && !observed.holds_logins()
+    }
+
+    /// Whether the standbys have all that this primary has inherited, as far as the mode requires.
+    fn is_replicated(&self, observed: &Observation) -> bool {
         let state = &observed.state;
         let settings = &observed.settings;
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;

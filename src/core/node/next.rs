@@ -4,7 +4,9 @@ use super::Core;
 use super::data::DataDirStatus;
 use super::ledger::DataOperation;
 use super::observation::Observation;
-use super::operation::{Before, Cutover, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
+use super::operation::{
+    Before, Cutover, DesiredConfig, Kind, Operation, Slot, Source, Standby, Stop, VersionChange,
+};
 use super::preparation::must_end_queries;
 use super::replication::{due_sync_proof, wanted};
 use super::role::LocalRole;
@@ -267,7 +269,11 @@ impl Core {
 
     fn configuration(&self, observed: &Observation, upstream: Option<&Endpoint>) -> DesiredConfig {
         let alone = self.primary.is_gone(observed.now);
+        // Only a restart begins to hold logins. A restarted daemon leaves them as they are until its own barrier.
+        let written = self.replication.configured.as_ref();
+        let are_held = written.map_or(observed.holds_logins(), |written| written.holds_logins);
         DesiredConfig {
+            holds_logins: are_held && self.role.epoch().is_some() && !self.is_replicated(observed),
             restore: self.restore_gate(observed),
             is_awaited: !observed.is_holder() && self.primary.is_awaited(observed.now),
             ..wanted(observed, upstream, &self.ledger, alone)
@@ -321,42 +327,59 @@ impl Core {
     ) -> Step {
         let wanted = self.configuration(observed, None);
         let up = self.process(observed) == Process::Up(Some(Role::Replica));
+        let is_unopened = origin == Origin::Promotion && self.is_unopened(observed);
+        if is_unopened && let Some(stop) = self.stop_first(observed, None) {
+            return stop;
+        }
         // The last primary may have been lost before this standby reached its timeline, whose number must be skipped too.
         let own_timeline = self.postmaster.timeline(observed).max(self.data.timeline);
-        Step::Begin(match (origin, up, timeline.zip(observed.state.timeline())) {
-            (Origin::Promotion, true, Some((target, current))) => Operation::Promote {
-                epoch,
-                wanted,
-                timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
-                min_lsn: observed.state.min_wal.map(|min| min.lsn),
-                slots: self.slots.needed(observed, true).keep,
-                incomplete: self.slots.incomplete(observed),
-                is_armed: self.postmaster.is_armed,
+        Step::Begin(
+            match (origin, up || is_unopened, timeline.zip(observed.state.timeline())) {
+                (Origin::Promotion, true, Some((target, current))) => Operation::Promote {
+                    epoch,
+                    wanted,
+                    timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
+                    min_lsn: observed.state.min_wal.map(|min| min.lsn),
+                    slots: self.slots.needed(observed, true).keep,
+                    incomplete: self.slots.incomplete(observed),
+                    standby: match (is_unopened, self.postmaster.is_armed) {
+                        (true, _) => Standby::Stopped,
+                        (false, true) => Standby::Armed,
+                        (false, false) => Standby::Unarmed,
+                    },
+                },
+                (Origin::Bootstrap, true, _) => Operation::Stop(Stop::Standby { why: None }),
+                (Origin::Bootstrap, false, _) if self.runs_adopted(observed) => {
+                    Operation::Adopt { epoch, wanted }
+                }
+                (Origin::Bootstrap, false, _) if matches!(self.data.data, Data::Broken(_)) => {
+                    Operation::Clear
+                }
+                (Origin::Bootstrap, false, _) => Operation::Bootstrap {
+                    epoch,
+                    wanted,
+                    create: !matches!(self.data.data, Data::Present { .. }),
+                    others: observed.newest_timeline(),
+                    promotes_from: self
+                        .data
+                        .system_id()
+                        .and(own_timeline)
+                        .filter(|_| self.adopts_standby(observed)),
+                },
+                (Origin::Restart, false, _) if !matches!(self.data.data, Data::Broken(_)) => {
+                    Operation::Restart {
+                        epoch,
+                        wanted: DesiredConfig {
+                            holds_logins: !wanted.is_nameless(),
+                            ..wanted
+                        },
+                        end: self.data.end,
+                        timeout_s: self.requests.timeout_s(),
+                    }
+                }
+                _ => return Step::AbandonEpoch(epoch),
             },
-            (Origin::Bootstrap, true, _) => Operation::Stop(Stop::Standby { why: None }),
-            (Origin::Bootstrap, false, _) if self.runs_adopted(observed) => {
-                Operation::Adopt { epoch, wanted }
-            }
-            (Origin::Bootstrap, false, _) if matches!(self.data.data, Data::Broken(_)) => Operation::Clear,
-            (Origin::Bootstrap, false, _) => Operation::Bootstrap {
-                epoch,
-                wanted,
-                create: !matches!(self.data.data, Data::Present { .. }),
-                others: observed.newest_timeline(),
-                promotes_from: self
-                    .data
-                    .system_id()
-                    .and(own_timeline)
-                    .filter(|_| self.adopts_standby(observed)),
-            },
-            (Origin::Restart, false, _) if !matches!(self.data.data, Data::Broken(_)) => Operation::Restart {
-                epoch,
-                wanted,
-                end: self.data.end,
-                timeout_s: self.requests.timeout_s(),
-            },
-            _ => return Step::AbandonEpoch(epoch),
-        })
+        )
     }
 
     /// Takes over a postmaster in its epoch after a restart of the daemon, which does not know how far the promotion had come.
@@ -513,6 +536,10 @@ impl Core {
     }
 
     fn promise(&self, observed: &Observation, epoch: Epoch) -> Option<Step> {
+        // Only a session could verify that the stream of a running server has ended for good.
+        if self.process(observed) == Process::Up(None) {
+            return self.stop_first(observed, None);
+        }
         let running = matches!(self.process(observed), Process::Up(_));
         let near = self.data.end.map(|end| end.lsn).filter(|_| !running);
         self.retries.may(Kind::Promise, observed.now).then(|| {

@@ -130,6 +130,8 @@ pub struct Probed {
     pub postmaster: Option<i32>,
     /// Its last answer.
     pub probe: Option<Arc<Probe>>,
+    /// While it has never answered: what its files and processes show, if it is a standby that could be promoted.
+    pub unopened: Option<Arc<Probe>>,
     /// Where the newest timeline on which it was seen began.
     pub fork: Option<crate::cluster::Fork>,
     /// Primary: beginning of the oldest WAL that it still has.
@@ -177,6 +179,22 @@ impl Observation {
     pub fn probe(&self) -> Option<&Arc<Probe>> {
         let is_this = self.probed.postmaster == self.guard.postmaster;
         self.probed.probe.as_ref().filter(|_| is_this)
+    }
+
+    /// Whether its last answer shows that it delays the logins of clients.
+    pub(super) fn holds_logins(&self) -> bool {
+        self.probe().is_some_and(|probe| probe.in_force.holds_logins)
+    }
+
+    /// [`Probed::unopened`] of the postmaster that runs now.
+    pub(super) fn unopened(&self) -> Option<&Arc<Probe>> {
+        let is_this = self.probed.postmaster == self.guard.postmaster;
+        self.probed.unopened.as_ref().filter(|_| is_this)
+    }
+
+    /// The probe that shows the WAL of the running postmaster, even if that accepts no connections.
+    pub(super) fn wal_probe(&self) -> Option<&Arc<Probe>> {
+        self.probe().or(self.unopened())
     }
 
     /// State of the PostgreSQL process, as far as a duty depends on it. pg_rewind runs a server for crash recovery, which

@@ -36,6 +36,8 @@ pub struct DesiredConfig {
     pub restore: crate::postgres::RestoreGate,
     /// Whether clients may only read, because another server is about to take over.
     pub closes: bool,
+    /// Whether logins wait, because this restarted primary may have rows that no standby has.
+    pub holds_logins: bool,
     /// What the server publishes for other clusters.
     pub cluster: Option<Box<crate::cluster::ClusterInfo>>,
 }
@@ -164,6 +166,17 @@ pub struct TargetWork {
     pub spaces: Vec<Tablespace>,
 }
 
+/// The server of a standby that is to be promoted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standby {
+    /// It runs, and its commits would wait for standbys at once.
+    Armed,
+    /// It runs, and needs [`Operation::ArmStandby`] first.
+    Unarmed,
+    /// It was stopped because it accepted no connections.
+    Stopped,
+}
+
 /// An operation on PostgreSQL. It continues while the duty asks for the same, and is aborted otherwise.
 #[derive(Clone, Debug)]
 pub enum Operation {
@@ -228,8 +241,8 @@ pub enum Operation {
         slots: Vec<MemberName>,
         /// Copies of logical replication slots that lack catalog rows: they must not be used.
         incomplete: Vec<String>,
-        /// Whether the standby needs no [`Operation::ArmStandby`] first.
-        is_armed: bool,
+        /// The state in which its server is.
+        standby: Standby,
     },
     /// Make sure that commits on this postmaster would wait for standbys from the moment of its promotion.
     ArmStandby(i32),

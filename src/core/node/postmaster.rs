@@ -53,9 +53,14 @@ impl Postmaster {
 
     /// Records the newest probe.
     pub(super) fn update(&mut self, observed: &Observation, stall: &Stall, data: &mut DataDirStatus) {
-        let Some(probe) = observed.guard.postmaster.and(observed.probe()) else {
+        if observed.guard.postmaster.is_some() {
+            data.is_unopened = observed.unopened().is_some();
+        }
+        let Some(probe) = observed.guard.postmaster.and(observed.wal_probe()) else {
             return;
         };
+        // An unopened standby does not show its replay, which follows what it has received.
+        let replayed = probe.replayed.or(probe.received);
         self.timeline = self.timeline.max(probe.timeline);
         data.standby = probe.in_recovery;
         self.is_armed &= !probe.in_force.names.is_empty();
@@ -74,8 +79,7 @@ impl Postmaster {
         let now = observed.now;
         // A standby that has replayed beyond a fork requests its old timeline again and again, and is shown as streaming during each
         // round trip.
-        let is_past =
-            |next: &Promotion| Some(next.parent) == probe.timeline && Some(next.switch) < probe.replayed;
+        let is_past = |next: &Promotion| Some(next.parent) == probe.timeline && Some(next.switch) < replayed;
         let is_beyond_fork = probe.timeline < state.timeline() && state.timelines.iter().any(is_past);
         let streaming = probe.is_streaming() && !is_beyond_fork;
         let well = observed.primary_endpoint(false).is_some();
@@ -92,7 +96,7 @@ impl Postmaster {
             .timeline
             .is_some_and(|timeline| state.predates_restore(timeline));
         if (is_replaced || stall.served_ms(now) > DOUBT_MS)
-            && let (Some(timeline), Some(lsn)) = (self.timeline, probe.replayed)
+            && let (Some(timeline), Some(lsn)) = (self.timeline, replayed)
         {
             data.set_end(Some(WalEnd { timeline, lsn }), now);
         }

@@ -168,6 +168,7 @@ pub(super) fn wanted(
         is_awaited: false,
         restore: crate::postgres::RestoreGate::Closed,
         closes: false,
+        holds_logins: false,
         cluster: Some(Box::new(observed.state.cluster_info(&observed.config.scope))),
     }
 }

@@ -394,6 +394,15 @@ impl Core {
             oldest: observed.probed.oldest.filter(|_| pid.is_some()),
             ..PostgresReport::default()
         };
+        if self.is_unopened(observed) && report.system_id.is_some() {
+            let probe = observed.unopened();
+            report.is_unopened = true;
+            report.timeline = report.timeline.max(self.postmaster.timeline(observed));
+            report.received = probe.map_or(self.data.end.map(|end| end.lsn), |probe| probe.received);
+            let is_streaming = probe.is_some_and(|probe| probe.is_streaming());
+            report.replication_state = is_streaming.then(|| "streaming".to_owned());
+            report.streamed_in = self.postmaster.streamed_in(observed);
+        }
         let Some(probe) = observed.probe().filter(|_| pid.is_some()) else {
             return report;
         };

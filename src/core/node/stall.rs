@@ -65,7 +65,7 @@ impl Stall {
     pub(super) fn update(&mut self, observed: &Observation, tests: &SelfTester) {
         let of = (observed.guard.postmaster, observed.state.epoch);
         let now = observed.now;
-        let probe = observed.probe();
+        let probe = observed.wal_probe();
         let (received, replayed) = probe.map_or((None, None), |probe| (probe.received, probe.replayed));
         if std::mem::replace(&mut self.of, of) != of
             || of.0.is_none()

@@ -535,6 +535,7 @@ fn found(words: &[(String, String)]) -> DataDir {
         Some(("foreign", why)) => DataDir::NotOurs(why.to_owned()),
         Some(("system", id)) => DataDir::Present(Control {
             recovery_timeline: Timeline(0),
+            consistent_at: None,
             system_id: number(id),
             timeline: Timeline(1),
             state: String::new(),
@@ -573,12 +574,12 @@ fn described(operation: &Operation) -> String {
             epoch,
             wanted,
             timelines: (from, to),
-            is_armed,
+            standby,
             ..
         } => format!(
             "promote in epoch {epoch}, timeline {from} to {to}{}{}",
             configured(wanted),
-            if *is_armed || wanted.is_nameless() {
+            if *standby != Standby::Unarmed || wanted.is_nameless() {
                 ""
             } else {
                 ", after a restartpoint"

@@ -27,6 +27,8 @@ pub struct Control {
     pub timeline: Timeline,
     /// The timeline of the minimum recovery point; zero if there is none. Crash recovery follows the higher of the two.
     pub recovery_timeline: Timeline,
+    /// The minimum recovery point of a running standby, unless it has yet to reach the end of a base backup or a rewind.
+    pub consistent_at: Option<Lsn>,
     /// The database cluster state: `in production`, `shut down`, ...
     pub state: String,
     /// The data is a standby's: it last ran as one, or a signal file makes its next start one. The signal file that Matriarch

@@ -80,6 +80,8 @@ pub struct InForce {
     pub restarts: bool,
     /// `matriarch.cluster`.
     pub cluster: Option<String>,
+    /// `matriarch.hold_logins`.
+    pub holds_logins: bool,
     /// `fsync`.
     pub fsync: bool,
     /// `full_page_writes`.

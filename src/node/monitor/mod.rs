@@ -8,7 +8,6 @@ mod logins;
 mod resources;
 mod side_dirs;
 mod subscriptions;
-mod subtransactions;
 mod suspended;
 mod vip;
 
@@ -45,7 +44,6 @@ pub(super) struct Monitor {
     subscriptions: Periodic<subscriptions::Subscriptions>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
-    unopened: Periodic<subtransactions::UnopenedStandbys>,
     combined: Option<Arc<Measurements>>,
 }
 
@@ -62,7 +60,6 @@ impl Monitor {
             subscriptions: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
-            unopened: Periodic::start(runtime, Default::default()),
             combined: None,
         }
     }
@@ -85,7 +82,6 @@ impl Monitor {
             self.side_dirs.update(input.clone(), observed.now),
             self.subscriptions.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
-            self.unopened.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
         ];
         if changed.contains(&true) {
@@ -117,7 +113,6 @@ impl Monitor {
             self.subscriptions.error(),
             self.suspended.error(),
             self.vip.error(),
-            self.unopened.error(),
         ];
         Some(Measurements {
             error: measured
@@ -159,8 +154,6 @@ struct Input {
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
-    /// See [`subtransactions::unopened`].
-    unopened: Vec<MemberName>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
     /// Set while another member has the virtual IP.
@@ -191,7 +184,6 @@ impl Input {
             .clone()
             .find(|aged| Some(aged.report.member()) == state.primacy.holder());
         let archiving = primary.and_then(|aged| aged.report.monitoring.archiving());
-        let unopened = subtransactions::unopened(others.clone().map(|aged| &aged.report));
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
             let is_source =
@@ -225,7 +217,6 @@ impl Input {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
-            unopened,
             vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),
             behind_upstream: probe

@@ -165,7 +165,7 @@ async fn perform(
             min_lsn,
             slots,
             incomplete,
-            is_armed,
+            standby,
         } => {
             let work = promote::promote(
                 ops.clone(),
@@ -173,7 +173,7 @@ async fn perform(
                 epoch,
                 timelines,
                 min_lsn,
-                is_armed,
+                standby,
                 (slots, incomplete, successors),
             );
             Unblocker::new(&ops, true).during(work).await

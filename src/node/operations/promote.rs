@@ -10,8 +10,10 @@ use super::{POLL_INTERVAL, Successors, fork_of, in_epoch, until};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
-use matriarch_core::node::{DesiredConfig, OperationResult};
-use matriarch_postgres::{Archiver, MissingWal, Probe, SlotFiles};
+use matriarch_core::node::{DesiredConfig, OperationResult, Standby};
+use matriarch_postgres::{Archiver, MissingWal, Probe, Progress, SlotFiles};
+use matriarch_watch::Latest;
+use nix::sys::signal::Signal;
 use std::time::Duration;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
@@ -20,64 +22,48 @@ pub(super) const STREAM_END_MS: u64 = 5_000;
 /// Timeout of a probe. An overloaded server answers late, and a failure here would cost another election.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Promotes the running standby, and verifies that it is on the timeline `target`.
+/// Promotes the standby, and verifies that it is on the timeline `target`.
 pub(super) async fn promote(
     ops: PostgresOps,
     wanted: DesiredConfig,
     epoch: Epoch,
     (current, target): (Timeline, Timeline),
     min_lsn: Option<Lsn>,
-    is_armed: bool,
+    standby: Standby,
     (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
 ) -> OperationResult {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
         return OperationResult::Declined(epoch, why.to_string());
     }
-    let checked = match wanted.names {
-        Some(_) => ops.session.configuration_error().await.ok(),
-        None => None,
+    let checked = match (&wanted.names, standby) {
+        (None, _) | (_, Standby::Stopped) => None,
+        (Some(_), _) => ops.session.configuration_error().await.ok(),
     };
     let can_reload = checked == Some(None);
     if let Some(error) = checked.flatten() {
         return OperationResult::Declined(epoch, error);
     }
     let others = successors.clone();
-    let deadline = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
+    let mut deadline = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
         others.exist()
     });
     let work = async {
-        let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
-        archiver.prepare_promotion().await?;
-        remove_incomplete_wal(&ops, &wanted).await?;
-        let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
-        // The archiver begins with the promotion, so a suspension must be in force before it.
-        let is_detached = wanted.settings.is_detached();
-        let configure = async || {
-            if wanted.names.is_some() || is_detached {
-                ops.configure_verified(&wanted).await?;
-            }
-            Ok::<_, Failure>(())
+        let min_lsn = min_lsn.unwrap_or_default();
+        let Prepared {
+            may_overlap,
+            received,
+            is_replayed,
+        } = match standby {
+            Standby::Stopped => Box::pin(start(&ops, &wanted, epoch, min_lsn, &mut deadline)).await?,
+            _ => prepare(&ops, &wanted, standby == Standby::Armed, can_reload, min_lsn).await?,
         };
-        let may_overlap = is_armed && can_reload && !is_detached && wanted.may_follow_promotion(&probe);
-        if !may_overlap {
-            configure().await?;
-        }
-        if !wanted.is_nameless() && (!is_armed || probe.in_force.names.is_empty()) {
-            tracing::info!(
-                "writing a restartpoint, so that commits wait for the synchronous standbys from the start"
-            );
-            ops.session.arm().await?;
-        }
-        let (received, is_replayed) = verify_wal(&ops, probe, min_lsn.unwrap_or_default())
-            .await
-            .map_err(Failure::transient)?;
         ops.postgres.wal().reserve_timelines(current, target)?;
         // Standbys cannot stream without their slots, and commits may wait for standbys. A standby can have slots too, so they
         // are created while it ends its recovery; if that fails, they are created again afterwards.
         let server_slots = ops.session.slots();
         let meanwhile = async {
-            if may_overlap {
-                configure().await?;
+            if may_overlap && wanted.names.is_some() {
+                ops.configure_verified(&wanted).await?;
             }
             let early = server_slots.ensure(&slots).await;
             if wanted.names.is_some()
@@ -87,7 +73,12 @@ pub(super) async fn promote(
             }
             Ok::<_, Failure>(early)
         };
-        ops.session.promote().await?;
+        if standby == Standby::Stopped {
+            ops.postgres.request_promotion().await?;
+            ops.guard.signal(Signal::SIGUSR1).await?;
+        } else {
+            ops.session.promote().await?;
+        }
         let ((), early) = tokio::try_join!(await_promotion(&ops, deadline, target), meanwhile)?;
         if early.is_err() {
             server_slots.ensure(&slots).await?;
@@ -107,6 +98,84 @@ pub(super) async fn promote(
         Ok(Some(target))
     };
     in_epoch(&ops, epoch, Box::pin(work)).await
+}
+
+/// A standby that may be told to end its recovery.
+struct Prepared {
+    /// Whether its configuration is yet to be written, during the promotion.
+    may_overlap: bool,
+    /// The end of the WAL that it has received, and whether all of that has been replayed.
+    received: Lsn,
+    is_replayed: bool,
+}
+
+/// Prepares a running standby.
+async fn prepare(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    is_armed: bool,
+    can_reload: bool,
+    min_lsn: Lsn,
+) -> Result<Prepared, Failure> {
+    let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
+    archiver.prepare_promotion().await?;
+    remove_incomplete_wal(ops, wanted).await?;
+    let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
+    // The archiver begins with the promotion, so a suspension must be in force before it.
+    let is_detached = wanted.settings.is_detached();
+    let may_overlap = is_armed && can_reload && !is_detached && wanted.may_follow_promotion(&probe);
+    if !may_overlap && (wanted.names.is_some() || is_detached) {
+        ops.configure_verified(wanted).await?;
+    }
+    if !wanted.is_nameless() && (!is_armed || probe.in_force.names.is_empty()) {
+        tracing::info!(
+            "writing a restartpoint, so that commits wait for the synchronous standbys from the start"
+        );
+        ops.session.arm().await?;
+    }
+    let (received, is_replayed) = verify_wal(ops, probe, min_lsn)
+        .await
+        .map_err(Failure::transient)?;
+    Ok(Prepared {
+        may_overlap,
+        received,
+        is_replayed,
+    })
+}
+
+/// Starts a standby that does not open. The start replaces all that [`prepare`] needs a session for: it loads the configuration and arms
+/// the server. Returns when the server has chosen its timeline, which a reserved one would prevent.
+async fn start(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    epoch: Epoch,
+    min_lsn: Lsn,
+    deadline: &mut StartDeadline,
+) -> Result<Prepared, Failure> {
+    let wal = ops.postgres.wal();
+    wal.verify_replayable(None, min_lsn, Lsn(0))
+        .await
+        .map_err(Failure::transient)?;
+    super::follow::start(ops, wanted).await?;
+    let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
+    archiver.hold_for_promotion().await?;
+    let received = loop {
+        let postmaster = ops.guard.watch().latest().postmaster;
+        let postmaster = postmaster.ok_or_else(|| transient!("PostgreSQL terminated during its start"))?;
+        if let Some(probe) = ops.postgres.probe_unopened(postmaster, None).await? {
+            break probe.received.unwrap_or_default();
+        }
+        if deadline.is_over(clock::now(), || Progress::of(postmaster)) {
+            return Err(transient!("timed out waiting for the standby to replay its WAL"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    ops.enforced(epoch).await?;
+    Ok(Prepared {
+        may_overlap: false,
+        received,
+        is_replayed: true,
+    })
 }
 
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is

@@ -2,7 +2,7 @@
 
 use crate::run::{Binaries, Program};
 use crate::{Control, PostgresError};
-use matriarch_core::cluster::{STANDBY_MINIMUMS, Timeline};
+use matriarch_core::cluster::{Lsn, STANDBY_MINIMUMS, Timeline};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;
@@ -26,7 +26,10 @@ fn parse(text: &str) -> Result<Control, PostgresError> {
         .map(|(key, value)| (key, value.trim()))
         .collect();
     let state: String = field(&fields, "Database cluster state")?;
+    let is_past_backup = field::<Lsn>(&fields, "Backup start location")? == Lsn(0);
+    let recovery_point = field(&fields, "Minimum recovery ending location")?;
     Ok(Control {
+        consistent_at: (state == "in archive recovery" && is_past_backup).then_some(recovery_point),
         standby: matches!(state.as_str(), "shut down in recovery" | "in archive recovery"),
         system_id: field(&fields, "Database system identifier")?,
         timeline: Timeline(field(&fields, "Latest checkpoint's TimeLineID")?),

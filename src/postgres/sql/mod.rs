@@ -21,7 +21,6 @@ pub(super) mod session;
 pub(super) mod spare_connections;
 pub(super) mod startup;
 mod subscriptions;
-mod subtransactions;
 pub(super) mod values;
 
 /// Whether a row of `pg_stat_activity` is a session of the daemon or a proxy. Any role can take their names. It reads no shared catalog,

@@ -195,13 +195,18 @@ impl Archiver {
     /// # Errors
     /// The server does not answer, or a file cannot be written.
     pub async fn prepare_promotion(&self) -> Result<(), PostgresError> {
-        let Some(is_open) = self.postgres.blocking(Postgres::is_gate_open).await? else {
-            return Ok(());
-        };
-        if is_open {
+        if self.postgres.blocking(Postgres::is_gate_open).await? == Some(true) {
             self.drain().await?;
         }
+        self.hold_for_promotion().await
+    }
+
+    /// The same without replaying the archive first.
+    pub async fn hold_for_promotion(&self) -> Result<(), PostgresError> {
         let prepare = |postgres: &Postgres| {
+            if postgres.is_gate_open()?.is_none() {
+                return Ok(());
+            }
             postgres.set_gate(RestoreGate::Closed)?;
             postgres.hold_archiver(true)
         };

@@ -12,3 +12,4 @@ pub(super) mod restore_gate;
 mod rewound;
 pub(super) mod segments;
 pub(super) mod timelines;
+mod unopened;

@@ -118,6 +118,8 @@ impl Examination {
             b"temporary" => Fixed::Temporary,
             b"listens" => Fixed::Listens,
             b"cursor" => Fixed::Cursor,
+            b"changed" => Fixed::Changed,
+            b"many" => Fixed::TooMuch,
             _ => return None,
         });
         Some(())

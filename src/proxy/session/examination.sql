@@ -19,3 +19,16 @@ UNION ALL SELECT 'temporary', '', '' FROM pg_catalog.pg_depend
         AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()
 UNION ALL SELECT 'listens', '', '' FROM pg_catalog.pg_listening_channels()
 UNION ALL SELECT 'cursor', '', '' FROM pg_catalog.pg_cursors WHERE is_holdable
+-- The commit hold lists the custom parameters, also those of objects that no longer exist.
+UNION ALL (
+    SELECT CASE WHEN number OPERATOR(pg_catalog.>) 1024 THEN 'many' ELSE 'custom' END, name, pg_catalog.current_setting(name, true)
+    FROM pg_catalog.unnest(pg_catalog.string_to_array(pg_catalog.current_setting('matriarch.custom_parameters', true), pg_catalog.chr(10)))
+        WITH ORDINALITY AS listed (name, number)
+    WHERE name OPERATOR(pg_catalog.<>) '' AND NOT pg_catalog.starts_with(name, 'matriarch.') LIMIT 1025)
+-- It also lists the functions that the session has used, each with a transaction that precedes every later version.
+UNION ALL SELECT 'changed', '', ''
+    FROM pg_catalog.regexp_matches(pg_catalog.current_setting('matriarch.used_functions', true), '([0-9]+) ([0-9]+)', 'g') AS used
+    WHERE COALESCE((
+        SELECT pg_catalog.age(xmin) OPERATOR(pg_catalog.>=) 0
+            AND pg_catalog.age(xmin) OPERATOR(pg_catalog.<=) pg_catalog.age(used[2]::pg_catalog.xid)
+        FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) used[1]::pg_catalog.oid), true)

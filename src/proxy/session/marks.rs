@@ -39,6 +39,9 @@ pub enum Fixed {
     /// A user-defined object of its database may have left state ([`super::Effects`]).
     #[error("a function, view or other object in its database can change session state")]
     Implicit,
+    /// The effects of such an object can no longer be read.
+    #[error("a function that it used has been dropped or replaced")]
+    Changed,
     /// The old server has not reported the session's state, as after a crash.
     #[error("its state could not be read from the old server")]
     NotExamined,

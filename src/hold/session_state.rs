@@ -1,0 +1,159 @@
+//! Shows the proxy what PostgreSQL does not list about a session, in two read-only parameters.
+//!
+//! The proxy learns from the objects of a database what they can leave in a session. That misses an object which was dropped or replaced
+//! after the session had used it.
+
+use crate::{Pointer, major_version};
+use core::ffi::{CStr, c_char, c_int};
+use core::ptr::{null, null_mut};
+
+const PGC_INTERNAL: c_int = 0;
+const GUC_NO_SHOW_ALL: c_int = 4;
+const FIRST_USER_OID: u32 = 16_384;
+/// The number of functions that are remembered. Further ones are recorded as OID 0, which no function has.
+const MAX_FUNCTIONS: usize = 1_024;
+
+type Show = unsafe extern "C" fn() -> *const c_char;
+type NeedsHook = unsafe extern "C" fn(u32) -> bool;
+type FunctionHook = unsafe extern "C" fn(c_int, *const Function, Pointer);
+
+/// The beginning of `FmgrInfo`.
+#[repr(C)]
+struct Function {
+    address: Pointer,
+    oid: u32,
+}
+
+unsafe extern "C" {
+    fn dlsym(library: Pointer, name: *const c_char) -> Option<unsafe extern "C" fn() -> c_int>;
+
+    fn DefineCustomStringVariable(
+        name: *const c_char,
+        description: *const c_char,
+        details: *const c_char,
+        value: *mut *mut c_char,
+        default: *const c_char,
+        context: c_int,
+        flags: c_int,
+        check: Pointer,
+        assign: Pointer,
+        show: Show,
+    );
+    fn GetConfigOptionFlags(name: *const c_char, missing_ok: bool) -> c_int;
+    /// Each parameter begins with its name. The count is set from version 16 on.
+    fn get_guc_variables(count: *mut c_int) -> *const *const *const c_char;
+    /// A `StringInfo` begins with its text.
+    fn makeStringInfo() -> *mut *const c_char;
+    fn appendStringInfo(text: *mut *const c_char, format: *const c_char, ...);
+
+    static TransactionXmin: u32;
+    static mut needs_fmgr_hook: Option<NeedsHook>;
+    static mut fmgr_hook: Option<FunctionHook>;
+}
+
+/// The user-defined functions that this session has looked up, each with the oldest transaction that was running at the first time.
+static mut FUNCTIONS: [(u32, u32); MAX_FUNCTIONS] = [(0, 0); MAX_FUNCTIONS];
+static mut COUNT: usize = 0;
+static mut UNUSED_VALUES: [*mut c_char; 2] = [null_mut(); 2];
+static mut NEXT_NEEDS_HOOK: Option<NeedsHook> = None;
+static mut NEXT_FUNCTION_HOOK: Option<FunctionHook> = None;
+
+pub(crate) unsafe fn install() {
+    unsafe {
+        define(
+            c"matriarch.custom_parameters",
+            &raw mut UNUSED_VALUES[0],
+            show_parameters,
+        );
+        define(
+            c"matriarch.used_functions",
+            &raw mut UNUSED_VALUES[1],
+            show_functions,
+        );
+        NEXT_NEEDS_HOOK = needs_fmgr_hook;
+        needs_fmgr_hook = Some(on_lookup);
+        NEXT_FUNCTION_HOOK = fmgr_hook;
+        fmgr_hook = Some(on_call);
+    }
+}
+
+unsafe fn define(name: &'static CStr, value: *mut *mut c_char, show: Show) {
+    let (description, none) = (c"Used by the proxy of Matriarch.".as_ptr(), null_mut());
+    let (name, default) = (name.as_ptr(), c"".as_ptr());
+    unsafe {
+        DefineCustomStringVariable(
+            name,
+            description,
+            null(),
+            value,
+            default,
+            PGC_INTERNAL,
+            GUC_NO_SHOW_ALL,
+            none,
+            none,
+            show,
+        );
+    }
+}
+
+unsafe fn remember(oid: u32) {
+    unsafe {
+        let functions = &mut *(&raw mut FUNCTIONS);
+        if oid < FIRST_USER_OID || functions.iter().take(COUNT).any(|(known, _)| *known == oid) {
+            return;
+        }
+        match functions.get_mut(COUNT) {
+            Some(free) => {
+                *free = (oid, TransactionXmin);
+                COUNT += 1;
+            }
+            None => functions[0] = (0, 0),
+        }
+    }
+}
+
+/// PostgreSQL calls this before it runs or inlines a function, unless that is `SECURITY DEFINER` or has a `SET` clause.
+unsafe extern "C" fn on_lookup(oid: u32) -> bool {
+    unsafe {
+        remember(oid);
+        NEXT_NEEDS_HOOK.is_some_and(|next| next(oid))
+    }
+}
+
+/// PostgreSQL calls this around those others.
+unsafe extern "C" fn on_call(event: c_int, function: *const Function, argument: Pointer) {
+    unsafe {
+        remember((*function).oid);
+        if let Some(next) = NEXT_FUNCTION_HOOK {
+            next(event, function, argument);
+        }
+    }
+}
+
+/// A line `OID XID` for each function.
+unsafe extern "C" fn show_functions() -> *const c_char {
+    unsafe {
+        let text = makeStringInfo();
+        for (oid, xmin) in (*(&raw const FUNCTIONS)).iter().take(COUNT) {
+            appendStringInfo(text, c"%u %u\n".as_ptr(), *oid, *xmin);
+        }
+        *text
+    }
+}
+
+/// A line with the name of each parameter that no library has defined.
+unsafe extern "C" fn show_parameters() -> *const c_char {
+    unsafe {
+        let is_placeholder = if major_version() < 16 { 0x80 } else { 0x200 };
+        let mut count = dlsym(null_mut(), c"GetNumConfigOptions".as_ptr()).map_or(0, |count| count());
+        let all = get_guc_variables(&mut count);
+        let text = makeStringInfo();
+        for at in 0..count {
+            let name = **all.offset(at as isize);
+            if GetConfigOptionFlags(name, true) & is_placeholder != 0 {
+                appendStringInfo(text, c"%s\n".as_ptr(), name);
+            }
+        }
+        *text
+    }
+}
