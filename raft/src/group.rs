@@ -120,13 +120,15 @@ impl Group {
         self.node.pools.refusing()
     }
 
-    /// Returns whether a member's peer port refuses connections now; false if this is not known before the deadline.
+    /// Returns whether a member's process is gone: its peer port refuses connections, and its kernel has closed one on which nothing is
+    /// ever sent. A firewall can refuse connections, but has no occasion to reset that one. False if this is not known before the deadline.
     pub async fn is_refused_by(&self, id: u64, deadline: Duration) -> bool {
         let Some(addr) = self.addr_of(id) else {
             return false;
         };
         let pool = self.node.pools.pool(&addr, id, Lane::Message);
-        timeout(deadline, pool.is_refused()).await.unwrap_or(false)
+        let is_refused = timeout(deadline, pool.is_refused()).await.unwrap_or(false);
+        is_refused && !self.node.pools.pool(&addr, id, Lane::Survey).is_open()
     }
 
     /// Sends a message outside the log to the peer's `Inbox` and returns the answer. `deadline` is for a local network, and

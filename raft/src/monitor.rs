@@ -76,6 +76,8 @@ async fn send_numbers(node: &Node, members: &BTreeMap<u64, String>) -> BTreeSet<
             let request = request.clone();
             tokio::spawn(async move { pool.call(&request, DEADLINE).await });
         }
+        // See `Group::is_refused_by`.
+        node.pools.pool(addr, id, Lane::Survey).keep_open();
         let pool = node.pools.pool(addr, id, Lane::Message);
         calls.spawn(async move {
             match pool.timed_call(&request, DEADLINE).await {

@@ -138,31 +138,51 @@ fn a_partitioned_primary_stops_accepting_writes_before_another_starts() {
 
 #[test]
 fn the_former_primary_has_stopped_before_the_next_accepts_writes() {
+    const FIREWALL: &str = "table inet cut { chain cut { type filter hook input priority 0; ip saddr { PEERS } meta l4proto tcp \
+        reject with tcp reset; }; }";
     let options = Options {
         synchronous_mode: Some("quorum"),
         ..Options::default()
     };
     in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {
         testbed.start().await.unwrap();
-        let (primary, _) = testbed.cluster.await_separate_raft_leader(HEALTH_S).await;
-        let cluster = &testbed.cluster;
-        let standbys = testbed.cluster.others(primary);
-        let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
-        let directions: Vec<_> = standbys.iter().flat_map(links).collect();
-        testbed.network.cut("primary", &directions).unwrap();
-        let is_promoted = async |standby: usize| {
-            let server = &cluster.nodes[standbys[standby]].postgres;
-            server.sql("SELECT pg_is_in_recovery()::text").await.as_deref() == Ok("false")
-        };
-        cluster
-            .until("another primary", FAILOVER_S, async || {
-                is_promoted(0).await || is_promoted(1).await
-            })
-            .await;
-        let former = &cluster.nodes[primary];
-        let in_recovery = former.postgres.sql("SELECT pg_is_in_recovery()::text").await;
-        assert_ne!(in_recovery.as_deref(), Ok("false"));
-        assert!(!former.rest.is_primary().await);
+        for is_rejected in [false, true] {
+            let cluster = &testbed.cluster;
+            cluster.await_converged(HEALTH_S).await;
+            let (primary, _) = cluster.await_separate_raft_leader(HEALTH_S).await;
+            let standbys = cluster.others(primary);
+            let former = &cluster.nodes[primary];
+            if is_rejected {
+                let peers = Vec::from_iter(standbys.iter().map(|node| cluster.nodes[*node].ip.to_string()));
+                let rules = FIREWALL.replace("PEERS", &peers.join(", "));
+                testbed
+                    .network
+                    .node(primary)
+                    .feed("nft", &["-f", "-"], &rules)
+                    .unwrap();
+                // The standbys acknowledge this, which resets their streams.
+                former.postgres.sql("CHECKPOINT").await.unwrap();
+            } else {
+                let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
+                let directions: Vec<_> = standbys.iter().flat_map(links).collect();
+                testbed.network.cut("primary", &directions).unwrap();
+            }
+            let is_promoted = async |standby: usize| {
+                let server = &cluster.nodes[standbys[standby]].postgres;
+                server.sql("SELECT pg_is_in_recovery()::text").await.as_deref() == Ok("false")
+            };
+            cluster
+                .until("another primary", FAILOVER_S, async || {
+                    is_promoted(0).await || is_promoted(1).await
+                })
+                .await;
+            let in_recovery = former.postgres.sql("SELECT pg_is_in_recovery()::text").await;
+            assert_ne!(in_recovery.as_deref(), Ok("false"), "rejected: {is_rejected}");
+            assert!(!former.rest.is_primary().await);
+            if !is_rejected {
+                testbed.network.heal("primary").unwrap();
+            }
+        }
     });
 }
 

@@ -42,6 +42,8 @@ const DIALS: usize = 2;
 const IDLE: usize = 8;
 /// Number of idle connections that are kept for reports while one is in use.
 const SPARES: usize = 3;
+/// Age at which an unused connection gets a successor, well before the peer closes it.
+const RENEW: Duration = Duration::from_secs(30);
 
 /// The error of a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -206,6 +208,7 @@ struct State {
     failures: u32,
     not_before: Option<Instant>,
     last_error: String,
+    connected_at: Option<Instant>,
 }
 
 impl Pool {
@@ -346,6 +349,26 @@ impl Pool {
         }
     }
 
+    /// Returns whether the peer has not closed all idle connections.
+    pub(crate) fn is_open(&self) -> bool {
+        self.state().idle.iter().any(Frames::is_reusable)
+    }
+
+    /// Opens a connection in the background, unless a recent one is open.
+    pub(crate) fn keep_open(self: &Arc<Self>) {
+        #[cfg(test)]
+        if self.dialer.wire.get().is_some() {
+            return;
+        }
+        let is_open = self.is_open();
+        let mut state = self.state();
+        let is_recent = state.connected_at.is_some_and(|at| at.elapsed() < RENEW);
+        if state.dialing == 0 && !(is_open && is_recent) {
+            state.dialing += 1;
+            tokio::spawn(self.clone().dial());
+        }
+    }
+
     async fn checkout(self: &Arc<Self>) -> Result<Frames, String> {
         loop {
             let freed = self.freed.notified();
@@ -392,6 +415,7 @@ impl Pool {
                     state.dialing -= 1;
                     state.failures = 0;
                     state.not_before = None;
+                    state.connected_at = Some(began);
                 }
                 self.put_back(frames);
             }
