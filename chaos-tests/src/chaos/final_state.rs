@@ -20,17 +20,6 @@ pub struct FinalState {
     pub wrong_balances: i64,
     /// How often each numbered row appears.
     pub rows: HashMap<(i32, i64), u32>,
-    /// The longest lease to which the cluster has extended its `ttl`, ms; 0 if it never has.
-    pub extended_ttl_ms: u64,
-}
-
-/// The longest lease that this daemon's log announces, ms.
-pub fn extended_ttl_ms(log: &str) -> u64 {
-    let announced = |line: &str| {
-        let before = line.strip_suffix(" ms rule=lengthen-ttl")?;
-        before.rsplit(' ').next()?.parse().ok()
-    };
-    log.lines().filter_map(announced).max().unwrap_or(0)
 }
 
 /// Reads it all on one node.
@@ -67,7 +56,6 @@ pub async fn read(node: &Node) -> Result<FinalState, Error> {
         )
         .await?;
     Ok(FinalState {
-        extended_ttl_ms: 0,
         lists: lists
             .iter()
             .map(|row| {

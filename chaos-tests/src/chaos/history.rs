@@ -106,8 +106,6 @@ pub struct History {
     pub totals: Vec<Total>,
     /// Lists read on standbys.
     pub standby_reads: Vec<StandbyRead>,
-    /// The clients that connect to a node without asking `/primary`.
-    pub direct_clients: Vec<u32>,
     /// Numbered rows.
     pub rows: Vec<Write>,
 }

@@ -74,9 +74,6 @@ impl Load {
         let destinations = [Destination::Primary, Destination::Primary].into_iter();
         for destination in destinations.chain((0..cluster.data_nodes().len()).map(Destination::Node)) {
             let numbers = [next(), next()];
-            if destination != Destination::Primary {
-                group.history.lock().unwrap().direct_clients.extend(numbers);
-            }
             tasks.push(tokio::spawn(load_lists::client(
                 group.clone(),
                 numbers[0],

@@ -336,9 +336,7 @@ pub async fn check_final_state(
             None => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    let mut final_state = final_state::read(&testbed.cluster.nodes[primary]).await?;
-    let extended = |node: &crate::node::Node| final_state::extended_ttl_ms(&node.log());
-    final_state.extended_ttl_ms = testbed.cluster.nodes.iter().map(extended).max().unwrap_or(0);
+    let final_state = final_state::read(&testbed.cluster.nodes[primary]).await?;
     let mut verdict = verdict::check(history, &final_state, faults, plan.mode, plan.ttl_ms);
     let wanted = testbed.cluster.nodes[primary]
         .postgres

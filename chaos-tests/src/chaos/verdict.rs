@@ -1,10 +1,9 @@
 //! The oracle: compares the clients' history with the final state.
 //!
 //! In a synchronous mode an acknowledged write exists exactly once afterwards, whatever happened. In async mode a failover may lose the
-//! newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked separately. Three documented limits
-//! are counted instead of being violations: commits that a node acknowledges just after a freeze of both daemon and guard (in async
-//! mode only a watchdog prevents that), reads that a deposed primary served before its lease expired, and certain reads of commits that
-//! were never acknowledged.
+//! newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked separately. Two documented limits
+//! are counted instead of being violations: what a node answers just after a freeze of both daemon and guard, which only a watchdog
+//! prevents, and reads of a commit at the moment at which its session is killed.
 
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
@@ -168,12 +167,12 @@ pub fn check(
     without_majority(&acknowledged, faults, ttl_ms, &mut verdict);
     losses::check(history, final_state, mode, ttl_ms, &mut verdict);
     money(history, final_state, &mut verdict);
-    lists(history, final_state, &acknowledged, mode, ttl_ms, &mut verdict);
+    lists(history, final_state, &acknowledged, mode, faults, &mut verdict);
     verdict
 }
 
 /// Removes and counts the reads of commits that were never acknowledged and were then discarded, where section 6 of `docs/design.md`
-/// allows them: on a direct connection, or at the moment at which the writer's session ended.
+/// allows them: at the moment at which the writer's session ended.
 fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: &mut Verdict) -> History {
     let appends = history.lists.iter().flat_map(|txn| {
         txn.steps.iter().filter_map(|step| match step {
@@ -190,10 +189,9 @@ fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: 
         .filter(|(_, call)| call.outcome == OperationOutcome::Unknown)
         .collect();
     let is_allowed = |read: &Call, value: i64| {
-        in_doubt.get(&value).is_some_and(|write| {
-            history.direct_clients.contains(&read.client)
-                || (read.node == write.node && read.begin.abs_diff(write.end) < LATE_NS)
-        })
+        in_doubt
+            .get(&value)
+            .is_some_and(|write| read.node == write.node && read.begin.abs_diff(write.end) < LATE_NS)
     };
     let known: HashSet<i64> = final_state.lists.values().flatten().copied().collect();
     let is_discarded = registers::discarded(&history.registers, final_state);
@@ -220,26 +218,18 @@ fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: 
     kept
 }
 
+/// Whether a call has ended just after its whole node was thawed, before the guard may have read the clock.
+fn ends_in_a_thaw(call: &Call, faults: &[UndoneFault]) -> bool {
+    faults.iter().any(|healed| {
+        matches!(healed.injected.fault, Fault::FreezeNode | Fault::FreezePrimary)
+            && healed.injected.nodes.contains(&call.node)
+            && (healed.until..=healed.over + THAW_NS).contains(&call.end)
+    })
+}
+
 /// Never two nodes that acknowledge at once, never two on one timeline.
 fn one_writer(acknowledged: &[Call], faults: &[UndoneFault], mode: Mode, verdict: &mut Verdict) {
-    let thaws: Vec<(usize, u64, u64)> = faults
-        .iter()
-        .filter(|healed| matches!(healed.injected.fault, Fault::FreezeNode | Fault::FreezePrimary))
-        .flat_map(|healed| {
-            let span = (healed.until, healed.over + THAW_NS);
-            healed
-                .injected
-                .nodes
-                .iter()
-                .map(move |node| (*node, span.0, span.1))
-        })
-        .collect();
-    let was_waking = |call: &Call| {
-        mode == Mode::Async
-            && thaws
-                .iter()
-                .any(|(node, since, until)| *node == call.node && call.end >= *since && call.end <= *until)
-    };
+    let was_waking = |call: &Call| mode == Mode::Async && ends_in_a_thaw(call, faults);
     let (tolerated, violating): (Vec<_>, Vec<_>) = overlaps(acknowledged)
         .into_iter()
         .partition(|(call, _)| was_waking(call));
@@ -327,15 +317,13 @@ fn lists(
     final_state: &FinalState,
     acknowledged: &[Call],
     mode: Mode,
-    ttl_ms: u64,
+    faults: &[UndoneFault],
     verdict: &mut Verdict,
 ) {
     let firsts = first_of_each_timeline(acknowledged);
-    // A deposed primary may answer reads until its lease is over.
-    let lease_ns = ttl_ms.max(final_state.extended_ttl_ms) * 1_000_000 + SLACK_NS;
     let stale = |call: &Call| {
         let younger = firsts.range(call.timeline + 1..).map(|(_, end)| *end).min();
-        call.timeline != 0 && younger.is_some_and(|end| call.end > end && call.begin < end + lease_ns)
+        call.timeline != 0 && younger.is_some_and(|end| call.end > end) && ends_in_a_thaw(call, faults)
     };
     let kept: Vec<&ListTxn> = history
         .lists
@@ -350,7 +338,7 @@ fn lists(
     let tolerated = history.lists.len() - kept.len() + history.registers.len() - registers.len();
     if tolerated > 0 {
         verdict.known_limits.push(format!(
-            "{tolerated} reads were answered by a deposed primary whose lease was not over"
+            "{tolerated} reads were answered by a node in the moment in which it woke from a freeze (no watchdog here)"
         ));
     }
     let mut wrong = Vec::new();

@@ -167,13 +167,11 @@ fn losing_a_value_that_was_read_is_a_violation_in_synchronous_modes() {
         Vec::<String>::new()
     );
     assert!(!violations(&history, &final_state(&[10]), &[], Mode::On).is_empty());
-    history.direct_clients.push(1);
-    assert!(violations(&history, &final_state(&[10]), &[], Mode::On).is_empty());
 }
 
 #[test]
-fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_past_the_gate() {
-    let found = |outcome, read_ms, direct_clients: &[u32]| {
+fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_as_its_session_ended() {
+    let found = |outcome, read_ms| {
         let op = |call, wrote, observed| RegisterOp {
             call,
             key: 0,
@@ -199,32 +197,27 @@ fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_past_t
                     Some((8, 1)),
                 ),
             ],
-            direct_clients: direct_clients.to_vec(),
             ..History::default()
         };
         let mut last = final_state(&[]);
         last.registers.insert(0, (8, 1));
         violations(&history, &last, &[], Mode::Quorum).join("\n")
     };
-    assert_eq!(found(OperationOutcome::Unknown, 5_000, &[1]), "");
-    assert_eq!(found(OperationOutcome::Unknown, 1_000, &[]), "");
-    assert!(found(OperationOutcome::Unknown, 5_000, &[]).contains("two values"));
-    assert!(found(OperationOutcome::Ok, 5_000, &[1]).contains("an acknowledged write is lost"));
+    assert_eq!(found(OperationOutcome::Unknown, 1_000), "");
+    assert!(found(OperationOutcome::Unknown, 5_000).contains("two values"));
+    assert!(found(OperationOutcome::Ok, 5_000).contains("an acknowledged write is lost"));
 }
 
 #[test]
-fn a_stale_read_after_the_lease_is_a_violation() {
+fn a_stale_read_is_a_violation() {
     let mut history = two_writes();
     history.lists[1].call = call(1, 3_000, 3_001, OperationOutcome::Ok, 2, 200);
     history.lists.push(ListTxn {
-        call: call(0, 8_000, 8_001, OperationOutcome::Ok, 1, 100),
+        call: call(0, 3_002, 3_003, OperationOutcome::Ok, 1, 100),
         steps: vec![Step::Read(1, vec![10])],
     });
-    let mut end = final_state(&[10, 11]);
+    let end = final_state(&[10, 11]);
     assert!(!violations(&history, &end, &[], Mode::Quorum).is_empty());
-    let log = "INFO: increasing the ttl from 2000 ms to 5500 ms rule=lengthen-ttl\n";
-    end.extended_ttl_ms = crate::chaos::final_state::extended_ttl_ms(log);
-    assert!(violations(&history, &end, &[], Mode::Quorum).is_empty());
 }
 
 #[test]
