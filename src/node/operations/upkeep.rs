@@ -247,7 +247,14 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before, grace_ms: Option<
         {
             tracing::debug!("{why}");
         }
-        ops.session.checkpoint().await?;
+        match ops.session.checkpoint().await {
+            // A restart may be the remedy for a server that runs no statement.
+            Err(why) if matches!(before, Before::Restart) => {
+                tracing::warn!("stopping PostgreSQL without a checkpoint in advance: {why}");
+                break;
+            }
+            written => written?,
+        }
         let took_ms = clock::now().since(begun);
         let is_repeated = deadline.is_some() || is_switchover && took_ms < LONG_CHECKPOINT_MS;
         if took_ms < SHORT_CHECKPOINT_MS || !is_repeated {
