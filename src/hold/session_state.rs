@@ -6,6 +6,7 @@
 use crate::{Pointer, major_version};
 use core::ffi::{CStr, c_char, c_int};
 use core::ptr::{null, null_mut};
+use core::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 const PGC_INTERNAL: c_int = 0;
 const GUC_NO_SHOW_ALL: c_int = 4;
@@ -52,8 +53,9 @@ unsafe extern "C" {
 }
 
 /// The user-defined functions that this session has looked up, each with the oldest transaction that was running at the first time.
-static mut FUNCTIONS: [(u32, u32); MAX_FUNCTIONS] = [(0, 0); MAX_FUNCTIONS];
-static mut COUNT: usize = 0;
+static FUNCTIONS: [[AtomicU32; 2]; MAX_FUNCTIONS] =
+    [const { [const { AtomicU32::new(0) }; 2] }; MAX_FUNCTIONS];
+static COUNT: AtomicUsize = AtomicUsize::new(0);
 static mut UNUSED_VALUES: [*mut c_char; 2] = [null_mut(); 2];
 static mut NEXT_NEEDS_HOOK: Option<NeedsHook> = None;
 static mut NEXT_FUNCTION_HOOK: Option<FunctionHook> = None;
@@ -96,20 +98,21 @@ unsafe fn define(name: &'static CStr, value: *mut *mut c_char, show: Show) {
     }
 }
 
+fn used() -> impl Iterator<Item = (u32, u32)> {
+    let all = FUNCTIONS.iter().take(COUNT.load(Relaxed));
+    all.map(|[oid, xmin]| (oid.load(Relaxed), xmin.load(Relaxed)))
+}
+
 unsafe fn remember(oid: u32) {
-    unsafe {
-        let functions = &mut *(&raw mut FUNCTIONS);
-        if oid < FIRST_USER_OID || functions.iter().take(COUNT).any(|(known, _)| *known == oid) {
-            return;
-        }
-        match functions.get_mut(COUNT) {
-            Some(free) => {
-                *free = (oid, TransactionXmin);
-                COUNT += 1;
-            }
-            None => functions[0] = (0, 0),
-        }
+    if oid < FIRST_USER_OID || used().any(|(known, _)| known == oid) {
+        return;
     }
+    let Some([free, xmin]) = FUNCTIONS.get(COUNT.load(Relaxed)) else {
+        return FUNCTIONS[0][0].store(0, Relaxed);
+    };
+    free.store(oid, Relaxed);
+    xmin.store(unsafe { TransactionXmin }, Relaxed);
+    COUNT.fetch_add(1, Relaxed);
 }
 
 /// PostgreSQL calls this before it runs or inlines a function, unless that is `SECURITY DEFINER` or has a `SET` clause.
@@ -134,8 +137,8 @@ unsafe extern "C" fn on_call(event: c_int, function: *const Function, argument: 
 unsafe extern "C" fn show_functions() -> *const c_char {
     unsafe {
         let text = makeStringInfo();
-        for (oid, xmin) in (*(&raw const FUNCTIONS)).iter().take(COUNT) {
-            appendStringInfo(text, c"%u %u\n".as_ptr(), *oid, *xmin);
+        for (oid, xmin) in used() {
+            appendStringInfo(text, c"%u %u\n".as_ptr(), oid, xmin);
         }
         *text
     }

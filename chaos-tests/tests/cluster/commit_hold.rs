@@ -126,6 +126,8 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
     let mut cluster = generated::cluster(3, "--proxy", |file| {
         let dynamic = &mut file["bootstrap"]["dcs"];
         dynamic["synchronous_standby_timeout"] = 120.into();
+        // A restart of the daemon must fit into a lease.
+        dynamic["ttl"] = 15.into();
         dynamic["postgresql"]["parameters"]["max_prepared_transactions"] = 5.into();
         file["postgresql"]["parameters"]["shared_preload_libraries"] = "pg_stat_statements".into();
     })
