@@ -18,7 +18,8 @@ use tokio_postgres::error::SqlState;
 /// A transaction that fills the table by accident fails, and has released its locks after this time. So has a terminated session.
 const RELEASE: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_millis(10);
-const MESSAGE: &str = "out of shared memory";
+/// The file of PostgreSQL's source that reports the error. Unlike the message, it is never translated.
+const SOURCE: &str = "lock.c";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Takes a lock in that table.
@@ -31,7 +32,7 @@ const LARGEST_HOLDER: &str = "SELECT pid, count(*) FROM pg_catalog.pg_lock_statu
 /// Whether a statement has failed because the table is full. A lack of private memory has the same SQLSTATE.
 pub(super) fn is_full(why: &tokio_postgres::Error) -> bool {
     why.as_db_error()
-        .is_some_and(|why| *why.code() == SqlState::OUT_OF_MEMORY && why.message() == MESSAGE)
+        .is_some_and(|why| *why.code() == SqlState::OUT_OF_MEMORY && why.file() == Some(SOURCE))
 }
 
 impl Connections {
@@ -50,9 +51,7 @@ impl Connections {
         log_in: impl Fn() -> F,
     ) -> Result<Connection, ConnectError> {
         let is_refused = |answer: &Result<Connection, ConnectError>| {
-            answer
-                .as_ref()
-                .is_err_and(|failure| failure.code == Some(SqlState::OUT_OF_MEMORY))
+            answer.as_ref().is_err_and(|failure| failure.is_lock_table_full)
         };
         let first = log_in().await;
         if !is_refused(&first) {
@@ -67,11 +66,7 @@ impl Connections {
         }
         tokio::time::sleep(RELEASE).await;
         let second = log_in().await;
-        // Only a session could tell a translated message from a lack of private memory.
-        let is_full = second
-            .as_ref()
-            .is_err_and(|failure| failure.why.starts_with(MESSAGE));
-        if !is_full || self.any_open().is_some() {
+        if !is_refused(&second) || self.any_open().is_some() {
             return second;
         }
         let postmaster = identity::postmaster(&self.data_dir).await;

@@ -53,6 +53,8 @@ pub(crate) struct ConnectError {
     pub(super) other_server: bool,
     /// The SQLSTATE if the local server rejected the connection.
     pub(crate) code: Option<SqlState>,
+    /// It did so because its shared lock table is full.
+    pub(super) is_lock_table_full: bool,
 }
 
 impl ConnectError {
@@ -83,6 +85,7 @@ impl From<String> for ConnectError {
             why,
             other_server: false,
             code: None,
+            is_lock_table_full: false,
         }
     }
 }
@@ -112,6 +115,7 @@ impl Route {
             why: other_server.text(data_dir),
             other_server: true,
             code: None,
+            is_lock_table_full: false,
         };
         let startup = Startup {
             user: &self.login.username,
@@ -153,6 +157,7 @@ impl Route {
                 why: OtherServer(None).text(data_dir),
                 other_server: true,
                 code: None,
+                is_lock_table_full: false,
             });
         }
         let Some(mut tls) = tls else {
@@ -182,6 +187,7 @@ impl From<Error> for ConnectError {
     fn from(why: Error) -> Self {
         Self {
             code: why.code().cloned(),
+            is_lock_table_full: super::lock_table::is_full(&why),
             ..error_message(&why).into()
         }
     }
