@@ -563,6 +563,25 @@ impl Repository {
         } else {
             "--type=incr"
         };
+        let mut backup = self.run_backup(kind, tablespaces, &catalog.backups).await?;
+        // pgBackRest also reports a page of a file that was being extended. The next backup keeps the report unless that file has changed.
+        if backup.has_errors {
+            tracing::warn!(
+                "backup {} may contain damaged pages; confirming that with another one",
+                backup.label
+            );
+            backup = self.run_backup("--type=incr", tablespaces, &[backup]).await?;
+        }
+        backup.check().map(|()| backup.label)
+    }
+
+    /// Takes one backup, which must differ from the `known` ones.
+    async fn run_backup(
+        &self,
+        kind: &str,
+        tablespaces: &BTreeSet<u32>,
+        known: &[BackupInfo],
+    ) -> Result<BackupInfo, Failure> {
         let program = self
             .connected("backup", LONG)
             .await?
@@ -571,7 +590,7 @@ impl Repository {
             .args([kind, &annotations::mark(tablespaces)]);
         self.while_supplied(self.run(program, |_| ())).await?;
         let newest = self.stanza().await?.and_then(|mut stanza| stanza.backups.pop());
-        let new = newest.filter(|(backup, is_own)| *is_own && !catalog.backups.contains(backup));
+        let new = newest.filter(|(backup, is_own)| *is_own && !known.contains(backup));
         let (backup, _) = new.ok_or_else(|| {
             transient!("pgBackRest has finished, but the repository does not list a new backup")
         })?;
@@ -584,7 +603,7 @@ impl Repository {
             }
             return Err(why);
         }
-        backup.check().map(|()| backup.label)
+        Ok(backup)
     }
 
     /// Removes all but this many full backups, with the backups and the WAL that depend on them.
