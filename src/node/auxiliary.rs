@@ -212,7 +212,10 @@ impl Auxiliary {
             names: Some(String::new()),
             counted_slots: None,
             standby_cluster: None,
-            slot_sync: Some(false),
+            slot_copies: matriarch_core::node::CopySettings {
+                synchronizes: Some(false),
+                ..Default::default()
+            },
             is_primary_gone: false,
             is_awaited: false,
             restore: matriarch_postgres::RestoreGate::Closed,

@@ -200,18 +200,27 @@ impl PostgresOps {
             zero_fill.or_insert_with(|| "off".to_owned());
         }
         let major = self.postgres.version().major;
-        if let Some(on) = wanted.slot_sync
+        let copies = wanted.slot_copies;
+        if let Some(on) = copies.synchronizes
             && major >= SYNCHRONIZES_SLOTS
         {
             effective.synchronize_slots(on);
         }
-        if let Some(slots) = &wanted.counted_slots
-            && major >= SYNCHRONIZES_SLOTS
-        {
-            let counted = effective
-                .parameters
-                .entry("synchronized_standby_slots".to_owned());
-            counted.or_insert_with(|| slots.clone());
+        if copies.keeps_catalog_rows {
+            effective.keep_catalog_rows();
+        }
+        let mut default = |name: &str, value: String| {
+            effective.parameters.entry(name.to_owned()).or_insert(value);
+        };
+        if let Some(bytes) = copies.wal_limit {
+            default("max_slot_wal_keep_size", format!("{}MB", bytes >> 20));
+        }
+        if let Some(slots) = &wanted.counted_slots {
+            // Without the extension, this is an unused custom parameter.
+            default("pg_failover_slots.standby_slot_names", slots.clone());
+            if major >= SYNCHRONIZES_SLOTS {
+                default("synchronized_standby_slots", slots.clone());
+            }
         }
         if wanted.holds_logins {
             let name = "matriarch.hold_logins".to_owned();

@@ -86,7 +86,7 @@ pub use files::{as_owner, only_root_can_change};
 pub use matriarch_core::cluster::MAJORS;
 pub use matriarch_core::postgres::{
     ClusterHistory, Control, DataDir, InForce, Probe, ProbedSlot, Proof, Remaining, RestoreGate,
-    ServerStatus, Tablespace, Upstream, WalOnDisk, slot_name,
+    ServerStatus, SlotListing, SlotNote, SlotPlace, SlotPlaces, Tablespace, Upstream, WalOnDisk, slot_name,
 };
 pub use matriarch_guard::StartSpec;
 pub use private::InstanceKind;
@@ -100,7 +100,7 @@ pub use server::suspended::SuspendedProcess;
 pub use server::wal_senders::Streams;
 pub use setup::{Login, ServerConf, Setup};
 pub use slots::members::Slots;
-pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
+pub use slots::permanent::{LogicalSlotState, SlotFiles};
 pub use sql::connections::Connections;
 pub use sql::coverage::Coverage;
 pub use sql::databases::OpenDatabase;

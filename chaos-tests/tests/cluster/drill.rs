@@ -99,11 +99,6 @@ async fn a_drill_risks_nothing_and_cleans_up_when_it_is_interrupted() {
         "could not commit a row",
     )
     .await;
-    cluster
-        .sql("SELECT pg_create_logical_replication_slot('consumer', 'test_decoding')")
-        .await;
-    is_refused(&cluster, primary, "drill --force", "slot consumer").await;
-    cluster.sql("SELECT pg_drop_replication_slot('consumer')").await;
     assert!(changes(&cluster, primary).await.is_empty());
 
     for signal in [Signal::SIGKILL, Signal::SIGINT] {

@@ -70,6 +70,10 @@ async fn standbys_catch_up_and_transactions_end_while_the_primary_serves() {
     let node = &cluster.nodes[old];
     let clients = Clients::start(&cluster).await;
     assert!(node.try_command("status").await.1.contains("Failover time"));
+    // The standbys must not restart for a copy of the slot, which would end their readers.
+    cluster
+        .configure(old, r#"{"ignore_slots": [{"name": "consumer"}]}"#)
+        .await;
     let _readers = block_replay(&cluster, old).await;
     let slot = "SELECT pg_create_logical_replication_slot('consumer', 'test_decoding')";
     session(node).await.batch_execute(slot).await.unwrap();

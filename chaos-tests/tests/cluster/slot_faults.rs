@@ -1,6 +1,6 @@
-//! Permanent replication slots that are broken, invalidated or lost.
+//! Replication slots that are broken, invalidated or lost.
 
-use crate::{RETURN_S, matriarch};
+use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, STARTUP_S, TestCluster, plain};
 
 const LOGICAL: &str = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
@@ -89,11 +89,6 @@ async fn a_broken_slot_does_not_block_the_others() {
         .sql("SELECT pg_replication_origin_create('matriarch_slot_gone.00000000')")
         .await;
     await_warning(&cluster, primary, "gone is lost", true).await;
-
-    // The cluster is asynchronous, so no version holds a subscriber back.
-    let (_, text) = matriarch(&["check", cluster.nodes[primary].file().to_str().unwrap()]).await;
-    assert!(text.contains("can skip rows after a failover"), "{text}");
-    assert_eq!(text.contains("PostgreSQL 17"), plain::major() < 17, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,7 +239,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
             .request("POST", "/switchover", &body)
             .await;
         assert_eq!(status, 412, "{text}");
-        text.contains("no usable copy of the logical replication slot cdc")
+        text.contains("no usable copy of the replication slot cdc")
     };
     cluster
         .until("the switchover is refused", RETURN_S, is_refused)
@@ -309,4 +304,196 @@ async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
         cluster.nodes[standby].postgres.sql(plugin).await.as_deref() == Ok("pgoutput")
     };
     cluster.until("the copy is replaced", RETURN_S, is_replaced).await;
+}
+
+/// The number of unread rows in a slot, or PostgreSQL's error.
+async fn unread(cluster: &TestCluster, node: usize, slot: &str) -> Result<String, String> {
+    let count = format!(
+        "SELECT count(*) FROM pg_logical_slot_peek_changes('{slot}', NULL, NULL) WHERE data LIKE '%INSERT%'"
+    );
+    cluster.nodes[node].postgres.sql(&count).await
+}
+
+/// Waits until both standbys are synchronous, have these slots, and report none as missing. Commits must be possible throughout.
+async fn await_following(cluster: &TestCluster, primary: usize, slots: &str) {
+    let is_following = async || {
+        let senders = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+        let senders = cluster.nodes[primary].postgres.sql(senders).await.unwrap();
+        assert_ne!(senders, "0", "both standbys are down");
+        let document = cluster.get_latest(primary, "/cluster").await;
+        senders == "2" && document.matches("\"streaming\"").count() == 2 && !document.contains("slot-missing")
+    };
+    let has_slots = async |node: usize| {
+        let list = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots \
+                    WHERE slot_name !~ '^(node|own)' AND NOT temporary";
+        cluster.nodes[node].postgres.sql(list).await.as_deref() == Ok(slots)
+    };
+    let everywhere =
+        async || is_following().await && has_slots(0).await && has_slots(1).await && has_slots(2).await;
+    cluster
+        .until(&format!("every node has {slots}"), STARTUP_S, everywhere)
+        .await;
+}
+
+/// No slot is listed. `plain` has no `failover`; `waits` has it where PostgreSQL does, and is otherwise created while the cluster is idle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_slots_of_clients_follow_the_primary_and_are_lost_rather_than_skip_rows() {
+    let mut options = Options::synchronous("quorum")
+        .with("loop_wait: 2")
+        .with("ignore_slots: [{name: own_ignored}]");
+    options.shared_parameters.push("wal_level: logical");
+    let mut cluster = TestCluster::start(3, options).await;
+    let first = cluster.await_converged(STARTUP_S).await;
+    let is_held = plain::major() >= 17;
+    let create = |name: &str, more: &str| {
+        format!("SELECT pg_create_logical_replication_slot('{name}', 'test_decoding'{more})")
+    };
+    let standby = cluster.others(first)[0];
+    let own = "SELECT pg_create_physical_replication_slot('own_standby', true)";
+    cluster.nodes[standby].postgres.sql(own).await.unwrap();
+    cluster.sql("CREATE TABLE changes (id int)").await;
+    cluster.sql(&create("plain", "")).await;
+    if is_held {
+        cluster.sql(&create("waits", ", failover => true")).await;
+    }
+    cluster
+        .sql(
+            "SELECT pg_create_physical_replication_slot(name, name <> 'unused') FROM unnest('{barman,unused,own_ignored}'::name[]) AS name; \
+             INSERT INTO changes SELECT generate_series(1, 1000)",
+        )
+        .await;
+    cluster.nodes[first].command("restart --rolling --force").await;
+    let second = cluster.await_converged(STARTUP_S).await;
+    assert_ne!(second, first);
+    assert_eq!(unread(&cluster, second, "plain").await.as_deref(), Ok("1000"));
+    let physical = "SELECT string_agg(slot_name || ' ' || (restart_lsn IS NOT NULL), ', ' ORDER BY slot_name) \
+                    FROM pg_replication_slots WHERE slot_name IN ('barman', 'unused', 'own_ignored')";
+    assert_eq!(cluster.sql(physical).await, "barman true, unused false");
+
+    cluster
+        .sql("SELECT pg_drop_replication_slot('barman'), pg_drop_replication_slot('unused')")
+        .await;
+    if is_held {
+        assert_eq!(unread(&cluster, second, "waits").await.as_deref(), Ok("1000"));
+    } else {
+        cluster.sql(&create("waits", "")).await;
+    }
+    let consume = |slot: &str| {
+        format!(
+            "SELECT count(*) FROM pg_logical_slot_get_changes('{slot}', NULL, NULL) WHERE data LIKE '%INSERT%'"
+        )
+    };
+    for slot in ["plain", "waits", "plain", "waits"] {
+        cluster.sql("CHECKPOINT").await;
+        cluster.sql(&consume(slot)).await;
+    }
+    await_following(&cluster, second, "plain waits").await;
+    for (node, slot) in [(standby, "own_standby"), (first, "own_ignored")] {
+        let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
+        // The standby's own slot became a slot of the primary if that standby was promoted.
+        assert_eq!(
+            cluster.nodes[node].postgres.sql(&count).await.as_deref(),
+            Ok("1"),
+            "{slot}"
+        );
+    }
+
+    // After a crash of the postmaster, the end of its WAL is known.
+    cluster.sql("INSERT INTO changes VALUES (-1)").await;
+    let postmaster = cluster.nodes[second].postgres.postmaster_pid();
+    cluster.nodes[second].postgres.kill_postmaster();
+    let is_replaced = async || {
+        cluster.nodes[second].postgres.postmaster_pid() != postmaster && cluster.is_converged().await
+    };
+    cluster
+        .until("the cluster has recovered", STARTUP_S, is_replaced)
+        .await;
+    let third = cluster.await_converged(STARTUP_S).await;
+    let has_row = |slot: &str, id: i32| {
+        format!(
+            "SELECT count(*) FROM pg_logical_slot_get_changes('{slot}', NULL, NULL) WHERE data LIKE '%:{id}'"
+        )
+    };
+    for slot in ["plain", "waits"] {
+        assert_eq!(cluster.sql(&has_row(slot, -1)).await, "1", "{slot}");
+    }
+    await_following(&cluster, third, "plain waits").await;
+
+    // The consumer of `plain` runs ahead of both standbys, and the primary's machine is lost.
+    let standbys = cluster.others(third);
+    let receivers: Vec<i32> = standbys
+        .iter()
+        .map(|node| cluster.nodes[*node].postgres.freeze_receiver())
+        .collect();
+    let alone = "SET synchronous_commit = local; INSERT INTO changes SELECT generate_series(1, 2000)";
+    cluster.nodes[third].postgres.sql(alone).await.unwrap();
+    assert_eq!(
+        cluster.nodes[third]
+            .postgres
+            .sql(&consume("plain"))
+            .await
+            .as_deref(),
+        Ok("2000")
+    );
+    cluster.nodes[third].kill_all();
+    for (node, receiver) in standbys.iter().zip(receivers) {
+        cluster.nodes[*node].postgres.discard_receiver(receiver);
+    }
+    let fourth = cluster.await_primary(FAILOVER_S, |node| node != third).await;
+    assert!(
+        unread(&cluster, fourth, "plain")
+            .await
+            .unwrap_err()
+            .contains("does not exist")
+    );
+    assert!(
+        cluster.nodes[fourth]
+            .log()
+            .contains("slot plain is lost, because its consumer")
+    );
+    cluster.sql("INSERT INTO changes VALUES (-2)").await;
+    let kept = cluster.nodes[fourth].postgres.sql(&has_row("waits", -2)).await;
+    assert_eq!(kept.ok().as_deref(), is_held.then_some("1"));
+    cluster.nodes[third].start();
+    for node in 0..3 {
+        let count = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'plain'";
+        let is_gone = async || cluster.nodes[node].postgres.sql(count).await.as_deref() == Ok("0");
+        cluster
+            .until("no copy of the lost slot is left", STARTUP_S, is_gone)
+            .await;
+    }
+    if !is_held {
+        return;
+    }
+
+    // An operator's own list holds nothing back, and PostgreSQL's copy of the slot is given up too.
+    cluster.await_converged(STARTUP_S).await;
+    cluster
+        .configure(
+            fourth,
+            r#"{"postgresql": {"parameters": {"synchronized_standby_slots": ""}}}"#,
+        )
+        .await;
+    for node in cluster.others(fourth) {
+        let note = cluster.nodes[node]
+            .data_dir()
+            .join("pg_replslot/waits/matriarch.note");
+        let is_noted = async || {
+            cluster.sql("CHECKPOINT").await;
+            cluster.sql(&consume("waits")).await;
+            std::fs::read_to_string(&note).is_ok_and(|text| text.ends_with("free"))
+        };
+        cluster
+            .until("the standby has seen the list", STARTUP_S, is_noted)
+            .await;
+    }
+    await_following(&cluster, fourth, "waits").await;
+    cluster.nodes[fourth].kill_all();
+    let fifth = cluster.await_primary(FAILOVER_S, |node| node != fourth).await;
+    assert!(
+        unread(&cluster, fifth, "waits")
+            .await
+            .unwrap_err()
+            .contains("does not exist")
+    );
 }

@@ -181,13 +181,8 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
         .await;
     // The copies are usable once the primary keeps the catalog rows that they need.
     sql(old, "INSERT INTO changes VALUES (2)").await;
-    sql(
-        old,
-        "SELECT pg_create_logical_replication_slot('unlisted', 'test_decoding')",
-    )
-    .await;
     let new = cluster.others(old)[0];
-    let complete = |text: &str| !text.contains("were incomplete on this standby");
+    let complete = |text: &str| !text.contains("is lost, because");
     cluster.switch_over(old, new).await;
     cluster.await_converged(STARTUP_S).await;
     assert!(
@@ -201,18 +196,6 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
         "2",
         "the row before the switchover and the one after it"
     );
-
-    cluster
-        .until(
-            "the old primary keeps no WAL for an unused slot",
-            STARTUP_S,
-            async || {
-                slot_positions(&cluster, "unlisted", "restart_lsn")
-                    .await
-                    .is_empty()
-            },
-        )
-        .await;
 
     cluster.configure(new, r#"{"slots": null}"#).await;
     cluster
@@ -374,7 +357,7 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         )
         .await;
 
-    // The primary does not survive the power failure, so it cannot confirm that the copies are complete.
+    // The primary does not survive the power failure, so nothing shows how far the consumers had come.
     sql(third, "INSERT INTO changes VALUES (3)").await;
     let has_it = async || {
         cluster.nodes[second]
@@ -416,13 +399,11 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     cluster.until("the failover", STARTUP_S, is_promoted).await;
     cluster.await_primary(STARTUP_S, |node| node == second).await;
     for name in ["ours", "theirs"] {
-        let unread = format!(
-            "SELECT count(*) FROM pg_logical_slot_get_changes('{name}', NULL, NULL) WHERE data LIKE '%:3'"
-        );
-        assert_eq!(
-            cluster.nodes[second].postgres.sql(&unread).await.as_deref(),
-            Ok("1"),
-            "{name}"
-        );
+        let read = format!("SELECT count(*) FROM pg_logical_slot_get_changes('{name}', NULL, NULL)");
+        let error = cluster.nodes[second].postgres.sql(&read).await.unwrap_err();
+        assert!(error.contains("does not exist"), "{error}");
+        // The notes have outlasted the power failure, or the reason would be another one.
+        let reason = format!("slot {name} is lost, because its consumer");
+        assert!(cluster.nodes[second].log().contains(&reason), "{name}");
     }
 }

@@ -64,48 +64,19 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     );
     sql(&subscriber, 0, &subscribe).await;
 
-    everywhere(&cluster).await;
-    let lacks = async || {
-        cluster
-            .get_latest(primary, "/cluster")
-            .await
-            .contains("slot-missing")
-    };
-    cluster
-        .until(
-            "no standby reports that it lacks the slot",
-            RETURN_S,
-            async || !lacks().await,
-        )
-        .await;
-
-    // A slot that was created externally does not hold its consumer back.
-    sql(
-        &cluster,
-        primary,
-        "SELECT pg_create_logical_replication_slot('plain', 'pgoutput')",
-    )
-    .await;
-    for (slots, is_named) in [
-        (slots.replace("cdc", "plain"), true),
-        (r#"{"slots": {"plain": null}}"#.to_owned(), false),
-    ] {
-        assert_eq!(
-            cluster.nodes[primary]
-                .rest
-                .request("PATCH", "/config", &slots)
-                .await
-                .0,
-            200
-        );
-        let warning = "slot plain was created without the failover option";
-        let is_expected =
-            async || cluster.get_latest(primary, "/cluster").await.contains(warning) == is_named;
-        cluster.until(warning, RETURN_S, is_expected).await;
-    }
-
     let (mut rows, count) = (0, "SELECT count(*) FROM rows");
     for _ in 0..failovers() {
+        everywhere(&cluster).await;
+        // A copy counts once its standby has compared it with the slot of the present primary.
+        let is_compared = async || {
+            !cluster
+                .get_latest(primary, "/cluster")
+                .await
+                .contains("slot-missing")
+        };
+        cluster
+            .until("no standby reports that it lacks the slot", RETURN_S, is_compared)
+            .await;
         sql(&cluster, primary, &format!("INSERT INTO rows VALUES ({rows})")).await;
         cluster.nodes[primary].kill_all();
         let lost = primary;

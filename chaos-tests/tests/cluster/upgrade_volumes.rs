@@ -182,6 +182,12 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     memberships_keep_their_grantors(&cluster, &operator, &server).await;
     login_triggers_write_to_one_version(&operator, &audited).await;
     audited.sql("SELECT pg_create_logical_replication_slot('consumer', 'test_decoding')");
+    let has_restarted = |node: &&matriarch_chaos::Node| node.log().contains("restarting the standby to copy");
+    let is_copied =
+        async || cluster.nodes.iter().filter(has_restarted).count() == 2 && cluster.is_converged().await;
+    cluster
+        .until("the standbys have copied the slot", RETURN_S, is_copied)
+        .await;
     audited.sql("INSERT INTO logins VALUES (-1)");
     server.sql("INSERT INTO far DEFAULT VALUES");
     operator

@@ -10,7 +10,7 @@ use crate::daemon;
 use crate::node::PostgresOps;
 use crate::node::ledger::{Ledger, LedgerError};
 use clap::Args;
-use matriarch_core::cluster::{Settings, SyncMode};
+use matriarch_core::cluster::Settings;
 use matriarch_core::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use matriarch_core::decide::sync;
 use matriarch_postgres::{DataDir, Postgres};
@@ -214,7 +214,6 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     let saved = postgres.data().saved_configuration().ok().flatten();
     let saved = saved.and_then(|text| config::settings(&text).ok());
     let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
-    findings.warnings.extend(subscribers_ahead(settings, postgres));
     findings.warnings.extend(untuned(config, settings, postgres));
     overridden(findings, config, settings, postgres);
     super::check_tls::server(findings, config, settings, postgres);
@@ -287,26 +286,6 @@ fn untuned(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<
              `matriarch edit-config -p {NAME}={}MB` once the cluster is running; see docs/how-to/tune.md",
             memory >> 20,
             memory >> 30 << 8
-        )
-    })
-}
-
-/// Warns if the consumer of a permanent logical slot can receive commits that no standby has.
-fn subscribers_ahead(settings: &Settings, postgres: &Postgres) -> Option<String> {
-    let hint = match (
-        postgres.version().major >= config::SYNCHRONIZES_SLOTS,
-        settings.synchronous_mode,
-    ) {
-        (false, _) => {
-            "use PostgreSQL 17 or later with synchronous_mode, or resynchronize the consumer after every failover"
-        }
-        (true, SyncMode::Off) => "set synchronous_mode, or resynchronize the consumer after every failover",
-        (true, _) => return None,
-    };
-    settings.has_logical_slots().then(|| {
-        format!(
-            "slots: the consumer of a logical slot can run ahead of the standbys, and then can skip rows after a failover \
-             without an error. Hint: {hint}"
         )
     })
 }

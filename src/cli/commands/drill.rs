@@ -13,7 +13,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Code, Condition, Endpoint, MemberName, PermanentSlot, Settings, Severity};
+use matriarch_core::cluster::{Code, Condition, Endpoint, MemberName, Severity};
 use matriarch_core::config::{self, Config};
 use matriarch_core::health::Health;
 use matriarch_postgres::{DrillSetup, Postgres, PostgresError};
@@ -240,24 +240,10 @@ impl Drill {
         if setup.is_in_use().await.map_err(failed)? {
             return Err(refused!("another drill is running"));
         }
-        let settings = run.cluster.get("/config").await?.document.get("slots").cloned();
-        let settings: Settings =
-            config::settings(&json!({ "slots": settings }).to_string()).unwrap_or_default();
-        let is_permanent = |slot: &String| {
-            settings
-                .slots
-                .get(slot)
-                .is_some_and(|slot| *slot != PermanentSlot::Physical)
-        };
-        let slots = setup.unsynchronized_slots().await.map_err(failed)?;
-        if let Some(slot) = slots.iter().find(|slot| !is_permanent(slot)) {
-            return Err(refused!(
-                "logical replication slot {slot} would be lost. Hint: list it under `slots` in the dynamic configuration"
-            ));
-        }
         if !self.crash {
             return Ok(now);
         }
+        let slots = setup.unsynchronized_slots().await.map_err(failed)?;
         let quorum = now.explained.sync.as_ref().and_then(|sync| sync.quorums.last());
         let why = match slots.first() {
             _ if now.primary() != Some(&run.config.name) => "it must run on the primary's machine".to_owned(),
@@ -266,7 +252,7 @@ impl Drill {
                     .to_owned()
             }
             Some(slot) => format!(
-                "logical slot {slot} is not a failover slot (PostgreSQL 17 or later), so its consumer could skip rows after a crash"
+                "logical slot {slot} is not a failover slot (PostgreSQL 17 or later), so a crash could lose it"
             ),
             None => return run.postgres.kill_postmaster(true).map(|()| now).map_err(failed),
         };

@@ -48,7 +48,7 @@ pub struct Event {
     pub change: Option<PrimaryChange>,
 }
 
-/// What an operator asks about a change of primary. No decision depends on it.
+/// What an operator asks about a change of primary. No decision depends on it, except that `from` names the former primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrimaryChange {
@@ -74,7 +74,33 @@ pub struct SwitchoverCause {
     pub reason: String,
 }
 
+impl State {
+    /// The elections since the last primary that is known to have reached its timeline, oldest first.
+    pub fn unconfirmed_elections(&self) -> Vec<&Event> {
+        let confirmed = self.timelines.last().map(|last| last.epoch).unwrap_or_default();
+        // Fences have no member; a bootstrap's end and a standby leader's events have no change.
+        let epochs = self.events.iter().rev().filter(|event| event.member.is_some());
+        let mut later: Vec<&Event> = epochs
+            .take_while(|event| event.epoch > confirmed && event.change.is_some())
+            .collect();
+        later.reverse();
+        let is_restart =
+            |event: &&Event| event.change.as_ref().map(|change| &change.from) == event.member.as_ref();
+        later.into_iter().skip_while(is_restart).collect()
+    }
+}
+
 impl Event {
+    /// Whether the rule of this election promotes only a standby that has all WAL of the stopped primary.
+    pub fn has_all_wal(&self) -> bool {
+        COMPLETE.contains(&self.rule.as_str())
+    }
+
+    /// Whether an operator has abandoned the other members, which may have gone on.
+    pub fn is_recovery(&self) -> bool {
+        self.rule == super::survivor::RULE
+    }
+
     /// The change in one line, such as `failover from a to b: ...; no acknowledged commit was lost`.
     pub fn describe_change(&self) -> Option<String> {
         let change = self.change.as_ref()?;

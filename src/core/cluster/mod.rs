@@ -90,7 +90,7 @@ pub use settings::{
     StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;
-pub use slot_names::{ARCHIVE_SLOT, is_reserved_slot, name_conflict, slot_name};
+pub use slot_names::{ARCHIVE_SLOT, is_internal_slot, is_reserved_slot, name_conflict, slot_name};
 pub use state::State;
 pub use switchover::{IMPAIRED_RULE, ScheduledTime, Switchover, SwitchoverUnderWay};
 pub use sync::{Quorum, Sync, waits_for_standbys};

@@ -454,12 +454,21 @@ pub struct Report {
     /// Its conditions and measurements.
     #[serde(default)]
     pub monitoring: Monitoring,
-    /// Standby: the logical slots of which it has no usable copy.
+    /// Standby: the slots of which it has no usable copy.
     #[serde(default)]
     pub lacking_slots: Vec<String>,
     /// Primary: the definition of each logical slot, for comparison with the standbys' copies.
     #[serde(default)]
     pub logical_slots: BTreeMap<String, String>,
+    /// Primary: the physical slots that clients have created; `None` if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub physical_slots: Option<Vec<String>>,
+    /// Standby: it has the copy of a logical slot that its promotion keeps only if it has all WAL of the primary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_exposed_slots: bool,
+    /// Standby: it restarts to copy logical slots as soon as commits do not need it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_slot_restart: bool,
     /// Primary: the logical slots that it is known not to have in a usable state. No standby can get them.
     #[serde(default)]
     pub unusable_slots: Vec<String>,
@@ -522,6 +531,8 @@ impl Report {
             || (&self.unpromotable, self.is_full_of_wal) != (&next.unpromotable, next.is_full_of_wal)
             || self.lacking_slots != next.lacking_slots
             || self.logical_slots != next.logical_slots
+            || self.physical_slots != next.physical_slots
+            || self.awaits_slot_restart != next.awaits_slot_restart
             || self.impostors != next.impostors
             || self.offer != next.offer
             || self.demotion() != next.demotion()

@@ -58,10 +58,10 @@ macro_rules! settings_table {
             ["member_slots_ttl", Seconds, Default("30min"), "How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention."]
             member_slots_ttl_ms: u64 = reader.duration_ms(key);
 
-            ["slots", Any, Optional("{archive: {type: physical}, cdc: {type: logical, database: app, plugin: pgoutput}}"), "Permanent replication slots. They exist on the primary and are synchronized to the standbys, so they survive a failover. Logical slots require wal_level: logical. A slot that is removed from this list is dropped."]
+            ["slots", Any, Optional("{archive: {type: physical}, cdc: {type: logical, database: app, plugin: pgoutput}}"), "Permanent replication slots, which Matriarch creates on the primary. Like the slots that clients create, they are copied to the standbys. Logical slots require wal_level: logical. A slot that is removed from this list is dropped."]
             slots: BTreeMap<String, PermanentSlot> = permanent_slots(reader);
 
-            ["ignore_slots", Any, Optional("[{name: archive, type: physical}]"), "Replication slots that are never dropped. Otherwise Matriarch drops the slots of absent members, permanent slots that are no longer configured, and logical slots left on a standby from its time as primary."]
+            ["ignore_slots", Any, Optional("[{name: archive, type: physical}]"), "Replication slots that Matriarch leaves alone: they do not follow the primary, and are not dropped with an absent member, when they are removed from slots, or in a failover."]
             ignored_slots: Vec<SlotPattern> = ignored_slots(reader);
 
             ["backup_suspended", Text, Optional("/mnt/backups (stanza main)"), "The repository and stanza to which this cluster does not write. bootstrap.from_backup and `promote-cluster --detach` set it, and only `matriarch backup resume` removes it."]

@@ -28,6 +28,14 @@ pub fn is_reserved_slot(slot: &str) -> bool {
     slot == ARCHIVE_SLOT || slot.starts_with(UPGRADE_SLOTS)
 }
 
+/// Whether Matriarch or PostgreSQL itself creates slots of this name, such as `pg_16390_sync_16385_7000` for the first copy of a table.
+pub fn is_internal_slot(slot: &str) -> bool {
+    let words: Vec<&str> = slot.split('_').collect();
+    let is_table_sync =
+        matches!(words[..], ["pg", subscription, "sync", _, _] if subscription.parse::<u32>().is_ok());
+    is_reserved_slot(slot) || is_table_sync || slot == "pg_conflict_detection"
+}
+
 /// Why no member can have this name beside the `others`. Names that differ in case only, which `synchronous_standby_names` ignores,
 /// have the same slot too. A physical permanent slot is no conflict: that is how a member's slot is made permanent.
 pub fn name_conflict<'a>(

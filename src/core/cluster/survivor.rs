@@ -12,7 +12,7 @@ use super::wal_check::WalStatus;
 use super::{Refusal, RestorePhase, refusal};
 
 /// Name of the rule in the history.
-const RULE: &str = "recovered";
+pub(super) const RULE: &str = "recovered";
 /// Timeline IDs that a recovery skips, because the other members may have used them without archiving them yet. Each member skips a
 /// different multiple, in case another survivor was recovered first. The members' data does not depend on this: see [`State::lineage`].
 const SKIPPED_TIMELINES: u32 = 10;

@@ -132,13 +132,16 @@ impl Sync {
     /// has it: those of the current quorum. While commits are blocked, every member of an older quorum can be elected.
     pub fn ahead_of_consumers(&self, primary: &MemberName) -> BTreeSet<&MemberName> {
         match self.current().filter(|quorum| quorum.primary == *primary) {
-            Some(quorum) if quorum.is_blocked() => {
-                let all = self.quorums.iter();
-                let electable = all.flat_map(|quorum| quorum.members.keys().chain([&quorum.primary]));
-                electable.filter(|name| *name != primary).collect()
-            }
+            Some(quorum) if quorum.is_blocked() => self.electable_besides(primary),
             own => own.iter().flat_map(|quorum| quorum.members.keys()).collect(),
         }
+    }
+
+    /// The members of all quorums, except `primary`.
+    pub fn electable_besides(&self, primary: &MemberName) -> BTreeSet<&MemberName> {
+        let all = self.quorums.iter();
+        let electable = all.flat_map(|quorum| quorum.members.keys().chain([&quorum.primary]));
+        electable.filter(|name| *name != primary).collect()
     }
 
     pub(super) fn push(&mut self, quorum: Quorum) {

@@ -84,8 +84,13 @@ impl Effective {
             .is_some_and(|level| level == "logical")
         {
             self.parameters.entry(name).or_insert_with(|| "on".to_owned());
-            keep_catalog_rows(&mut self.parameters);
+            self.keep_catalog_rows();
         }
+    }
+
+    /// Makes the primary retain the catalog rows that this standby's copies of logical slots need.
+    pub fn keep_catalog_rows(&mut self) {
+        keep_catalog_rows(&mut self.parameters);
     }
 
     /// Makes a standby retry less often while there is no primary, unless the operator chose an interval.

@@ -56,7 +56,7 @@ show_ms(if fences_early { settings.fence_after_ms } else { settings.ttl_ms }), s
         (
             "ignore_slots",
             has("/ignore_slots") || has("/slots"),
-            "slots that are not configured are no longer dropped, so an unused one retains WAL; `matriarch status` reports it".to_owned(),
+            "slots that are not configured are no longer dropped and follow the primary, so an unused one retains WAL; `matriarch status` reports it".to_owned(),
         ),
         (
             "remove_data_directory_on_rewind_failure",

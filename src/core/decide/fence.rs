@@ -228,14 +228,16 @@ pub(super) fn is_sooner(view: &View<'_>) -> bool {
 }
 
 /// Whether the holder's postmaster has crashed, and a standby can take over before the end of the epoch would be reported. Where a
-/// crashed primary is preferably restarted, that report is awaited.
+/// crashed primary is preferably restarted, or a logical slot would be lost without the end of its WAL, that report is awaited.
 fn is_slow_to_exit(view: &View<'_>) -> bool {
+    let mut reports = view.state.members.keys().filter_map(|name| view.fresh(name));
     let postgres = view
         .holding()
         .and_then(|received| received.report.postgres.as_ref());
     postgres.is_some_and(|postgres| postgres.has_many_orphans)
         && may_fence_early(view.state)
         && !prefers_restart(view)
+        && !reports.any(|received| received.report.has_exposed_slots)
         && can_replace(view, |ms| ms <= redo::RESTART_MS)
 }
 

@@ -144,6 +144,8 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.unpromotable = Some("its disk is full".to_owned());
         }
         "lacks-slot" => report.lacking_slots.push(value.to_owned()),
+        "exposed-slots" => report.has_exposed_slots = true,
+        "awaits-slot-restart" => report.awaits_slot_restart = true,
         "polled" => {
             use crate::cluster::{ClusterId, ClusterInfo, ClusterRole, Endpoint, Survey};
             let (generation, role) = value.split_once('/').unwrap();

@@ -282,14 +282,14 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
     }
 }
 
-/// Returns the member if it has a usable copy of every logical slot.
+/// Returns the member if it has a usable copy of every slot.
 fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotReady> {
     let slot = view
         .fresh(name)
         .and_then(|received| received.report.lacking_slots.first());
     slot.map_or(Ok(name.clone()), |slot| {
         Err(NotReady {
-            why: format!("{name} has no usable copy of the logical replication slot {slot} yet"),
+            why: format!("{name} has no usable copy of the replication slot {slot} yet"),
             is_temporary: true,
             lacks_slots: true,
         })
@@ -300,11 +300,12 @@ fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotRead
 /// the candidate's server must have been probed after that.
 pub fn knows_slots(view: &View<'_>, to: &MemberName, requested: Moment) -> bool {
     let after = requested.plus(view.settings.report_interval_ms + REPORT_DELAY_MS);
-    view.holding()
-        .is_none_or(|received| received.report.logical_slots.is_empty())
-        || view
-            .fresh(to)
-            .is_some_and(|received| received.sampled_at() > after)
+    view.holding().is_none_or(|received| {
+        received.report.logical_slots.is_empty()
+            && received.report.physical_slots.as_ref().is_none_or(Vec::is_empty)
+    }) || view
+        .fresh(to)
+        .is_some_and(|received| received.sampled_at() > after)
 }
 
 fn cancel(switchover: &Switchover, why: String) -> Option<Verdict> {

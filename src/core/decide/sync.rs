@@ -382,6 +382,9 @@ fn choose_quorum(
         found.retain(|(member, ..)| is_sound(member));
     }
     if settings.synchronous_mode == SyncMode::On {
+        // A standby restarts to copy a logical slot only after another one has taken its place.
+        found
+            .sort_by_key(|(member, ..)| report(&member.info.name).is_some_and(|own| own.awaits_slot_restart));
         found.truncate(most as usize);
     }
     let members: std::collections::BTreeMap<_, _> = found

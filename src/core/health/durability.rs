@@ -99,7 +99,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             Condition::new(
                 Code::SlotMissing,
                 format!(
-                    "it has no usable copy of logical replication slot {slot}, so promoting it would \
+                    "it has no usable copy of replication slot {slot}, so promoting it would \
                      lose the slot"
                 ),
             )

@@ -262,7 +262,7 @@ fn begin_now(
         None => choose_candidate(view, to.as_ref()).map_err(|not_ready| {
             if not_ready.lacks_slots {
                 let text = format!(
-                    "{action} is not possible: {}. Hint: try again when the slot's consumer has advanced; \
+                    "{action} is not possible: {}. Hint: try again when the slot's consumer has advanced, or restart that standby; \
                      `matriarch failover` proceeds, but loses the slot. See \"A standby lacks a logical slot\" in the runbook",
                     not_ready.why
                 );

@@ -247,8 +247,7 @@ fn in_a_pause() {
 
 #[test]
 fn a_switchover_never_loses_a_logical_slot() {
-    let refusal =
-        "412 switchover is not possible: b has no usable copy of the logical replication slot cdc yet.";
+    let refusal = "412 switchover is not possible: b has no usable copy of the replication slot cdc yet.";
     let scenario = scenario_with(&[
         "b: priority=2 lacks-slot=cdc",
         "c: received=0/4FFFF00 replayed=0/4FFFF00",

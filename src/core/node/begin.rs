@@ -124,9 +124,10 @@ impl Core {
                 stranded,
             } => {
                 self.slots.restarts(observed.now);
-                let (word, names) = missing
-                    .as_ref()
-                    .map_or(("to remove", stranded), |(names, _)| ("to copy", names));
+                let (word, names) = match missing {
+                    Some(missing) => ("to copy", [&missing.names[..], &missing.to_synchronize].concat()),
+                    None => ("to remove", stranded.clone()),
+                };
                 self.actions.info(format!(
                     "restarting the standby {word} the logical replication slots {}",
                     names.join(", ")

@@ -35,6 +35,7 @@ mod duty;
 mod duty_rules;
 mod failsafe;
 mod finish;
+mod fork_proof;
 mod guard_pulse;
 mod health;
 mod impostors;
@@ -63,6 +64,7 @@ mod restore_command;
 mod role;
 mod self_tests;
 mod server;
+mod slot_copies;
 mod slots;
 mod stall;
 mod status_messages;
@@ -74,6 +76,7 @@ mod wal_check;
 
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
+pub use fork_proof::ForkProof;
 pub use health::{DiskCheck, DiskUse};
 pub use last_seen::LastSeen;
 pub use observation::{
@@ -86,7 +89,8 @@ pub use operation::{
 pub use primary::Primary;
 pub use report::info;
 pub use self_tests::{Check, CheckResult};
-pub use slots::{LogicalSlots, SlotWork};
+pub use slot_copies::{CopyPlan, DECODES_ON_STANDBYS, SlotOwners};
+pub use slots::{CopySettings, LogicalSlots, MissingSlots, SlotWork};
 
 use crate::cluster::{
     DataMove, Epoch, FAILED_MS, Failure, Incarnation, Moment, Report, SelfTests, SyncMode, Test, TestProblem,
@@ -542,7 +546,8 @@ impl Core {
         }
         self.give_up_stranded(observed);
         self.watch_archive_need(observed);
-        self.slots.update(observed);
+        let may_copy = self.retries.may(operation::Kind::CopySlots, observed.now);
+        self.slots.update(observed, may_copy);
         self.expire_failsafe_promise(observed.now);
         let followed = self.postmaster.streamed_in(observed) == Some(state.epoch);
         if followed {

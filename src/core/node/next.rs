@@ -248,7 +248,11 @@ impl Core {
                 let timeout_s = restart
                     .timeout_s
                     .unwrap_or(wanted.settings.primary_start_timeout_s);
-                Some(Operation::RestartStandby { wanted, timeout_s })
+                Some(Operation::RestartStandby {
+                    wanted,
+                    timeout_s,
+                    missing: self.slots.missing(observed),
+                })
             }
             _ => None,
         }
@@ -275,6 +279,7 @@ impl Core {
         DesiredConfig {
             holds_logins: are_held && self.role.epoch().is_some() && !self.is_replicated(observed),
             restore: self.restore_gate(observed),
+            slot_copies: self.slots.settings(observed),
             is_awaited: !observed.is_holder() && self.primary.is_awaited(observed.now),
             ..wanted(observed, upstream, &self.ledger, alone)
         }
@@ -341,7 +346,7 @@ impl Core {
                     timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
                     min_lsn: observed.state.min_wal.map(|min| min.lsn),
                     slots: self.slots.needed(observed, true).keep,
-                    incomplete: self.slots.incomplete(observed),
+                    copies: Box::new(super::slots::at_promotion(observed, &self.ledger)),
                     standby: match (is_unopened, self.postmaster.is_armed) {
                         (true, _) => Standby::Stopped,
                         (false, true) => Standby::Armed,
@@ -589,7 +594,11 @@ impl Core {
                 if self.needs_new_binaries(observed) && self.retries.may(Kind::Raise, observed.now) =>
             {
                 let timeout_s = observed.effective.pg_ctl_timeout_s;
-                Some(Operation::RestartStandby { wanted, timeout_s })
+                Some(Operation::RestartStandby {
+                    wanted,
+                    timeout_s,
+                    missing: self.slots.missing(observed),
+                })
             }
             Process::Up(Some(Role::Replica)) if is_blocked(observed) => {
                 let readers = may_be_synchronous(observed) || must_end_queries(observed);
@@ -602,20 +611,14 @@ impl Core {
             {
                 Some(Operation::RestartForParameters(wanted))
             }
-            Process::Up(Some(Role::Replica)) => {
-                let restart = self
+            Process::Up(Some(Role::Replica)) => self.slots.restart(observed, wanted).or_else(|| {
+                let work = self
                     .slots
-                    .restart(observed, wanted)
-                    .filter(|_| self.retries.may(Kind::CopySlots, observed.now));
-                restart.or_else(|| {
-                    let work = self
-                        .slots
-                        .due_on_standby(observed, &self.ledger, &self.failsafe)?;
-                    self.retries
-                        .may(Kind::SyncSlots, observed.now)
-                        .then(|| Operation::SyncStandbySlots(Box::new(work)))
-                })
-            }
+                    .due_on_standby(observed, &self.ledger, &self.failsafe)?;
+                self.retries
+                    .may(Kind::SyncSlots, observed.now)
+                    .then(|| Operation::SyncStandbySlots(Box::new(work)))
+            }),
             _ => None,
         }
     }

@@ -5,7 +5,8 @@ use crate::cluster::{
     Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
 };
 use crate::decide::sync::BLOCKING_NAMES;
-use crate::node::slots::{LogicalSlots, SlotWork};
+use crate::node::slots::{CopySettings, LogicalSlots, MissingSlots, SlotWork};
+use crate::node::{ForkProof, SlotOwners};
 use crate::postgres::{ClusterHistory, DataDir, Probe, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
 use serde::Serialize;
@@ -26,8 +27,8 @@ pub struct DesiredConfig {
     pub counted_slots: Option<String>,
     /// The cluster that a standby leader follows.
     pub standby_cluster: Option<Box<StandbyCluster>>,
-    /// Whether PostgreSQL 17 and newer synchronize logical slots by themselves; `None` leaves that to the operator.
-    pub slot_sync: Option<bool>,
+    /// The settings for a standby's copies of logical slots.
+    pub slot_copies: CopySettings,
     /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
     pub is_primary_gone: bool,
     /// Whether a new primary accepts no clients until a standby streams from it.
@@ -239,8 +240,8 @@ pub enum Operation {
         min_lsn: Option<Lsn>,
         /// Members that need a replication slot.
         slots: Vec<MemberName>,
-        /// Copies of logical replication slots that lack catalog rows: they must not be used.
-        incomplete: Vec<String>,
+        /// What decides which copies of logical replication slots are kept.
+        copies: Box<(SlotOwners, ForkProof)>,
         /// The state in which its server is.
         standby: Standby,
     },
@@ -278,7 +279,7 @@ pub enum Operation {
         /// The configuration.
         wanted: Box<DesiredConfig>,
         /// The slots to copy, and the primary that has them.
-        missing: Option<(Vec<String>, Endpoint)>,
+        missing: Option<MissingSlots>,
         /// The slots to remove.
         stranded: Vec<String>,
     },
@@ -313,6 +314,8 @@ pub enum Operation {
         wanted: DesiredConfig,
         /// Time allowed for the start, seconds.
         timeout_s: u64,
+        /// The logical slots to copy meanwhile.
+        missing: Option<MissingSlots>,
     },
     /// Restart a standby whose replay is paused because a setting is lower than the primary's.
     RestartForParameters(DesiredConfig),

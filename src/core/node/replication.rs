@@ -163,7 +163,7 @@ pub(super) fn wanted(
         names: names(observed),
         counted_slots: counted_slots(observed),
         standby_cluster: followed.cloned().map(Box::new),
-        slot_sync: super::slots::synchronization(observed),
+        slot_copies: super::slots::CopySettings::default(),
         is_primary_gone: !observed.is_holder() && alone,
         is_awaited: false,
         restore: crate::postgres::RestoreGate::Closed,

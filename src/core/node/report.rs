@@ -128,6 +128,9 @@ impl Core {
             remote: self.remote_report(observed),
             lacking_slots: self.slots.lacking(observed).into_iter().collect(),
             logical_slots: super::slots::definitions(observed),
+            physical_slots: super::slots::physical_slots(observed),
+            has_exposed_slots: self.slots.has_exposed(observed),
+            awaits_slot_restart: self.slots.awaits_restart,
             unusable_slots: self.slots.unusable().to_vec(),
             impostors,
             late_ms: 0,
@@ -257,8 +260,12 @@ impl Core {
         known && self.health.is_known(observed.now)
     }
 
-    /// With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL.
+    /// With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL, unless a
+    /// logical slot would be lost without its end.
     fn is_read_slow(&self, observed: &Observation) -> bool {
+        if observed.others().any(|report| report.has_exposed_slots) {
+            return false;
+        }
         self.operations.main.as_ref().is_some_and(|running| {
             let reads = matches!(running.operation, Operation::ReadEnd { .. });
             reads && observed.now.since(running.begun) > READS_ON_MS && observed.state.sync.is_on()

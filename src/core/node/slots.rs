@@ -1,16 +1,21 @@
-//! Schedules the maintenance of replication slots on the local server, the members' and the permanent ones: at once if other slots
+//! Schedules the maintenance of replication slots on the local server, the members' and all others: at once if other slots
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
 use super::failsafe::FailsafePromise;
+use super::fork_proof::{ForkProof, sufficient_slots};
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
+use super::slot_copies::SlotOwners;
 use crate::backoff::Backoff;
 use crate::cluster::{
-    Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
+    Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Quorum, Report, RestartPhase, RollingRestart,
+    Settings, Work, is_internal_slot,
 };
 use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
+use crate::decide::sync::may_acknowledge;
+use crate::decide::view::streams;
 use crate::node::ledger::LedgerRecord;
-use crate::postgres::slot_name;
+use crate::postgres::{Probe, SlotNote, slot_name};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds of the interval of the maintenance while the same slots are needed, ms; within them it is `loop_wait`, as in Patroni.
@@ -27,6 +32,12 @@ const SHORT_RESTART_MS: u64 = 60_000;
 /// The pause between two restarts for logical slots.
 const RESTART_PAUSE: Backoff = Backoff::new(2_000, 600_000);
 
+/// How long a standby announces such a restart, ms, so that no other begins one meanwhile.
+const ANNOUNCED_MS: u64 = 1_000;
+
+/// The most slots in each list of a report. Further ones are copied all the same, by the periodic maintenance.
+const REPORTED: usize = 256;
+
 /// State of the slot maintenance.
 #[derive(Debug, Default)]
 pub(super) struct SlotKeeper {
@@ -40,19 +51,55 @@ pub(super) struct SlotKeeper {
     next: Moment,
     /// Since when the same logical slots are awaited.
     awaited_since: Moment,
-    /// Standby: the permanent logical slots.
+    /// The result of the last maintenance.
     logical: LogicalSlots,
     /// When it was last restarted for them, and the pause until the next time, ms.
     last_restart: (Moment, u64),
+    /// Whether it needs such a restart now.
+    pub(super) awaits_restart: bool,
+    /// Since when it does, and commits have not needed it.
+    spare_since: Option<Moment>,
 }
 
-/// The result of the maintenance of permanent slots: a standby's copies of logical slots, where PostgreSQL does not synchronize
+/// The settings that a standby needs for its copies of logical slots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CopySettings {
+    /// Whether PostgreSQL 17 and newer synchronize them by themselves; `None` leaves that to the operator.
+    pub synchronizes: Option<bool>,
+    /// Whether the primary must keep their catalog rows.
+    pub keeps_catalog_rows: bool,
+    /// See [`LogicalSlots::wal_limit`].
+    pub wal_limit: Option<u64>,
+}
+
+/// The logical slots whose files a standby copies while it is down.
+#[derive(Clone, Debug)]
+pub struct MissingSlots {
+    /// Those that Matriarch advances afterward.
+    pub names: Vec<String>,
+    /// Those that PostgreSQL does.
+    pub to_synchronize: Vec<String>,
+    /// The server that has them.
+    pub primary: Endpoint,
+}
+
+/// The result of the maintenance of the slots that are not members': a standby's copies of logical slots, where PostgreSQL does not synchronize
 /// them by itself, and on any server what is left to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalSlots {
     /// The primary has them, this standby has no copy that can be advanced.
     pub missing: Vec<String>,
-    /// They can be used after a promotion.
+    /// PostgreSQL is to synchronize them, and does not begin until their consumers advance.
+    pub unsynchronized: Vec<String>,
+    /// Standby: the unlisted slots that belong here.
+    pub followed: Vec<String>,
+    /// Standby: slots of the primary or of its own that need no copy.
+    pub exempt: Vec<String>,
+    /// Standby: the note of each copy.
+    pub notes: BTreeMap<String, SlotNote>,
+    /// Standby: the `max_slot_wal_keep_size` that invalidates a synchronized copy which retains too much WAL, bytes.
+    pub wal_limit: Option<u64>,
+    /// They can be decoded from after a promotion.
     pub complete: Vec<String>,
     /// They were complete before a short restart, and still are if the data is the same.
     pub before_restart: Vec<String>,
@@ -87,18 +134,32 @@ pub struct SlotWork {
     pub has_inherited_slots: bool,
     /// Logical slots of which a standby has no usable copy yet: on a primary those of every standby, else its own.
     pub awaited: BTreeSet<(MemberName, String)>,
-    /// On a primary: whether logical consumers are meant to wait for synchronous standbys.
-    pub is_synchronous: bool,
+    /// What tells the slots apart.
+    pub owners: SlotOwners,
+    /// The slots that the primary reports, except those of members, with their definitions.
+    pub reported: BTreeMap<String, String>,
+    /// Sets of members' slots, each of which suffices to hold a logical consumer back.
+    pub quorums: Vec<BTreeSet<String>>,
+    /// Whether the cluster is paused, so that nothing is dropped.
+    pub is_paused: bool,
+    /// On a standby: whether the primary may have slots that are not members'.
+    pub asks_primary: bool,
+    /// On a standby: whether this cluster has a primary of its own, and is not a standby cluster.
+    pub is_in_primary_cluster: bool,
+    /// On a standby: whether copies of physical slots belong here.
+    pub copies_physical: bool,
+    /// On a standby: whether those of logical slots do.
+    pub copies_logical: bool,
+    /// On a standby: whether its next start has `wal_level: logical`. It would fail with a logical slot otherwise.
+    pub is_wal_logical: bool,
+    /// On a standby: the slots that members need after its promotion.
+    pub reserved: BTreeSet<String>,
     /// On a standby: the primary, whose slots show where the permanent ones should stand.
     pub primary: Option<Endpoint>,
     /// On a standby: the primary's slot for it, or for the member that it streams from.
     pub feeder: String,
-    /// On a standby: slots that are never dropped.
-    pub ignored: Vec<SlotPattern>,
     /// On a standby: what is known of its logical slots.
     pub logical: LogicalSlots,
-    /// On a standby that was primary: where the next primary's timeline forked off.
-    pub primary_until: Option<Lsn>,
     /// On a standby: whether PostgreSQL can synchronize slots here.
     pub may_synchronize: bool,
 }
@@ -109,8 +170,8 @@ impl SlotKeeper {
         self.known = None;
     }
 
-    /// Records which members are reachable, and which postmaster runs.
-    pub(super) fn update(&mut self, observed: &Observation) {
+    /// Records which members are reachable, which postmaster runs, and whether a restart is due. `may_copy`: none has just failed.
+    pub(super) fn update(&mut self, observed: &Observation, may_copy: bool) {
         let ages = observed
             .answer
             .digest
@@ -124,8 +185,45 @@ impl SlotKeeper {
             if observed.now.since(self.next) <= SHORT_RESTART_MS {
                 self.logical.before_restart = [old.complete, old.before_restart].concat();
             }
+            self.logical.exempt = old.exempt;
             self.forget();
         }
+        let (at, pause_ms) = self.last_restart;
+        // PostgreSQL gets its time, unless a rolling restart waits for it.
+        let is_overdue = !self.logical.unsynchronized.is_empty() && rolling_restart(observed).is_some();
+        let is_needed = !self.logical.missing.is_empty() || !self.logical.stranded.is_empty() || is_overdue;
+        let is_allowed = !observed.state.pause.is_on() && !is_other_restart_due(observed);
+        self.awaits_restart = is_needed && is_allowed && may_copy && observed.now.since(at) >= pause_ms;
+        let is_spare = self.awaits_restart && self.is_spare(observed);
+        self.spare_since = is_spare.then(|| self.spare_since.unwrap_or(observed.now));
+    }
+
+    /// Whether commits can do without this standby. Where no other can take its place, an operator's entry in `slots` justifies the pause.
+    fn is_spare(&self, observed: &Observation) -> bool {
+        let me = &observed.config.name;
+        let stays = |report: &&Report| {
+            let goes_first = report.awaits_slot_restart && report.member() < me;
+            streams(report, observed.state.epoch) && !goes_first
+        };
+        let staying: Vec<&MemberName> = observed.others().filter(stays).map(Report::member).collect();
+        let is_listed = self
+            .logical
+            .missing
+            .iter()
+            .any(|name| observed.settings.slots.contains_key(name));
+        let standbys = observed
+            .state
+            .members
+            .values()
+            .filter(|member| may_acknowledge(member))
+            .count()
+            .saturating_sub(1);
+        let can_spare = |quorum: &Quorum| {
+            let count = quorum.count as usize;
+            let others = quorum.members.keys().filter(|name| staying.contains(name));
+            !quorum.members.contains_key(me) || others.count() >= count || is_listed && standbys <= count
+        };
+        observed.state.sync.quorums.iter().all(can_spare)
     }
 
     /// The members whose slots belong on this node.
@@ -181,16 +279,23 @@ impl SlotKeeper {
         let work = SlotWork {
             reached: positions(observed, &slots),
             awaited: awaited.collect(),
-            is_synchronous: observed.state.sync.is_on(),
             has_inherited_slots: observed.state.handover.generation > 0,
             dismissed,
             taken_out,
             permanent,
             slots,
-            ..SlotWork::default()
+            ..common_work(
+                observed,
+                ledger,
+                if settled {
+                    own_slots(observed)
+                } else {
+                    BTreeMap::new()
+                },
+            )
         };
         let has_problems = !self.problems().is_empty() || !self.unusable().is_empty();
-        let has_permanent = !work.permanent.is_empty() || has_problems;
+        let has_permanent = !work.permanent.is_empty() || !work.reported.is_empty() || has_problems;
         self.is_due(&work, is_restless || has_permanent, observed)
             .then_some(work)
     }
@@ -210,33 +315,44 @@ impl SlotKeeper {
             .filter(|(epoch, _)| failsafe.is_for(*epoch, observed.now))
             .map(|(_, at)| at);
         let lacking = self.lacking(observed).into_iter();
+        let reported = reported(observed);
+        let members = observed.state.members.values();
+        let others =
+            members.filter(|member| !member.is_witness() && member.info.name != observed.config.name);
         let work = SlotWork {
             reached: positions(observed, &slots),
             dismissed: dismissed(observed, ledger, &permanent, &slots),
-            taken_out: Vec::new(),
-            is_synchronous: false,
-            has_inherited_slots: false,
+            // Version 0.10.0 does not report physical slots.
+            asks_primary: !reported.is_empty()
+                || primary_report(observed).is_some_and(|it| it.physical_slots.is_none()),
+            is_in_primary_cluster: !observed.state.primacy.is_standby(),
+            copies_physical: may_lead(observed),
+            copies_logical: !is_apart(observed),
+            is_wal_logical: observed
+                .effective
+                .parameters
+                .get("wal_level")
+                .is_some_and(|level| level == "logical"),
+            reserved: others
+                .map(|member| slot_name(member.info.name.as_str()))
+                .collect(),
             awaited: lacking.map(|slot| (observed.config.name.clone(), slot)).collect(),
             primary: observed.primary_endpoint(false).or(kept),
             feeder: slot_name(source.as_str()),
-            // In a pause nothing is dropped.
-            ignored: if observed.state.pause.is_on() {
-                vec![SlotPattern::default()]
-            } else {
-                observed.settings.ignored_slots.clone()
-            },
             logical: self.logical.clone(),
-            primary_until: primary_until(observed, ledger),
             may_synchronize: is_direct(observed),
             permanent,
             slots,
+            ..common_work(observed, ledger, reported)
         };
         let moved = self
             .known
             .as_ref()
             .is_some_and(|known| known.reached != work.reached);
         let busy = !work.slots.drop.is_empty() || !work.dismissed.is_empty();
-        let is_restless = moved || busy || !self.logical.problems.is_empty() || !work.permanent.is_empty();
+        let has_copies =
+            !work.permanent.is_empty() || !work.reported.is_empty() || !self.logical.followed.is_empty();
+        let is_restless = moved || busy || !self.logical.problems.is_empty() || has_copies;
         self.is_due(&work, is_restless, observed).then_some(work)
     }
 
@@ -247,6 +363,8 @@ impl SlotKeeper {
                 && known.taken_out == work.taken_out
                 && known.permanent == work.permanent
                 && known.dismissed == work.dismissed
+                && known.reported == work.reported
+                && (work.reported.is_empty() || known.quorums == work.quorums && known.owners == work.owners)
                 && known.may_synchronize == work.may_synchronize
                 && work.awaited.is_subset(&known.awaited)
         };
@@ -282,7 +400,9 @@ impl SlotKeeper {
     }
 
     /// Records the result of a maintenance; returns the problems that are new.
-    pub(super) fn found(&mut self, logical: LogicalSlots) -> Vec<String> {
+    pub(super) fn found(&mut self, mut logical: LogicalSlots) -> Vec<String> {
+        logical.problems.truncate(REPORTED / 8);
+        logical.unusable.truncate(REPORTED);
         let before = std::mem::replace(&mut self.logical, logical).problems;
         let new = self.problems().iter().filter(|problem| !before.contains(problem));
         new.cloned().collect()
@@ -305,25 +425,29 @@ impl SlotKeeper {
 
     /// The restart that this standby needs to get logical slots, or to get rid of them.
     pub(super) fn restart(&self, observed: &Observation, wanted: DesiredConfig) -> Option<Operation> {
-        let LogicalSlots {
-            missing, stranded, ..
-        } = self.logical.clone();
-        let (at, pause_ms) = self.last_restart;
-        if missing.is_empty() && stranded.is_empty()
-            || observed.state.pause.is_on()
-            || observed.now.since(at) < pause_ms
-        {
+        if observed.now.since(self.spare_since?) < ANNOUNCED_MS {
             return None;
         }
-        let missing = if missing.is_empty() {
-            None
-        } else {
-            Some((missing, observed.primary_endpoint(true)?))
-        };
+        let missing = self.missing(observed);
+        if missing.is_none() && self.logical.stranded.is_empty() {
+            return None;
+        }
         Some(Operation::CopySlots {
             wanted: Box::new(wanted),
             missing,
-            stranded,
+            stranded: self.logical.stranded.clone(),
+        })
+    }
+
+    /// The slots that a restart of this standby brings along.
+    pub(super) fn missing(&self, observed: &Observation) -> Option<MissingSlots> {
+        if self.logical.missing.is_empty() && self.logical.unsynchronized.is_empty() {
+            return None;
+        }
+        Some(MissingSlots {
+            names: self.logical.missing.clone(),
+            to_synchronize: self.logical.unsynchronized.clone(),
+            primary: observed.primary_endpoint(true)?,
         })
     }
 
@@ -333,23 +457,28 @@ impl SlotKeeper {
         let is_recent = now.since(at) <= 2 * RESTART_PAUSE.max_ms;
         let previous_ms = if is_recent { pause_ms } else { 0 };
         self.last_restart = (now, RESTART_PAUSE.next_ms(previous_ms));
+        self.spare_since = None;
     }
 
-    /// Whether a logical slot would serve its subscriber after a promotion. The last maintenance may be seconds old, so the
-    /// probe must confirm that the copy still exists, and matches the primary's slot.
-    fn is_usable(&self, observed: &Observation, name: &String) -> bool {
-        let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
-        let Some(probe) = observed.probe() else {
-            return was_complete;
-        };
+    /// Whether a slot would serve its consumer after a switchover. The last maintenance may be seconds old, so the probe must confirm
+    /// that the copy still exists, and matches the primary's slot.
+    fn is_usable(&self, observed: &Observation, probe: &Probe, name: &String) -> bool {
         let original = primary_report(observed).and_then(|report| report.logical_slots.get(name));
-        probe.logical_slots.get(name).is_some_and(|copy| {
-            let matches = original.is_none_or(|original| *original == copy.definition);
-            copy.is_durable && matches && (copy.is_synced || was_complete)
-        })
+        let Some(copy) = probe.logical_slots.get(name) else {
+            return original.is_none() && probe.physical_slots.contains(name);
+        };
+        let timeline = observed.state.timeline().unwrap_or_default();
+        let is_current = self
+            .logical
+            .notes
+            .get(name)
+            .is_some_and(|note| note.is_current(timeline));
+        let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
+        let matches = original.is_none_or(|original| *original == copy.definition);
+        copy.is_durable && is_current && matches && (copy.is_synced || was_complete)
     }
 
-    /// Logical slots that would be lost if this standby were promoted now.
+    /// Slots that would be lost if this standby were promoted now.
     pub(super) fn lacking(&self, observed: &Observation) -> BTreeSet<String> {
         let Some(probe) = observed
             .probe()
@@ -357,35 +486,143 @@ impl SlotKeeper {
         else {
             return BTreeSet::new();
         };
-        let logical = observed
-            .settings
-            .slots
-            .iter()
-            .filter(|(_, slot)| **slot != PermanentSlot::Physical);
-        let known = logical.map(|(name, _)| name).chain(probe.synced_slots());
+        let listed = observed.settings.slots.iter();
+        let logical = listed.filter(|(_, slot)| **slot != PermanentSlot::Physical);
+        let reported = reported(observed);
+        let unlisted = reported.keys().chain(&self.logical.followed);
+        let unlisted = unlisted.filter(|name| !self.logical.exempt.contains(name));
         let primary = primary_report(observed);
         let is_lost = |name| primary.is_some_and(|report| report.unusable_slots.contains(name));
+        let known = logical.map(|(name, _)| name).chain(unlisted);
         known
-            .filter(|name| !self.is_usable(observed, name) && !is_lost(*name))
+            .filter(|name| !self.is_usable(observed, probe, name) && !is_lost(*name))
+            .take(REPORTED)
             .cloned()
             .collect()
     }
 
-    /// Permanent logical slots of this standby that would not be complete after its promotion.
-    pub(super) fn incomplete(&self, observed: &Observation) -> Vec<String> {
-        let permanent = permanent(observed, false).into_iter();
-        let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
-        let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
-        // PostgreSQL's own copy is kept even if its last change has not arrived.
-        let copies = observed.probe().map(|probe| &probe.logical_slots);
-        let is_synced = |name: &String| {
-            copies
-                .and_then(|all| all.get(name))
-                .is_some_and(|copy| copy.is_synced && copy.is_durable)
-        };
-        names.retain(|name| !self.is_usable(observed, name) && !is_synced(name));
-        names
+    /// Whether this standby has the copy of a logical slot whose consumer is not held back.
+    pub(super) fn has_exposed(&self, observed: &Observation) -> bool {
+        let standby = observed.probe().filter(|probe| probe.in_recovery);
+        let mut logical = standby.into_iter().flat_map(|probe| probe.logical_slots.keys());
+        logical.any(|name| self.logical.notes.get(name).is_some_and(|note| !note.is_held()))
     }
+
+    /// The settings for the copies of logical slots. PostgreSQL can synchronize them only from a primary, and continues while it has
+    /// copies, because nothing else advances or drops them.
+    pub(super) fn settings(&self, observed: &Observation) -> CopySettings {
+        let own = observed
+            .probe()
+            .into_iter()
+            .flat_map(|probe| probe.logical_slots.keys());
+        let theirs = primary_report(observed)
+            .into_iter()
+            .flat_map(|report| report.logical_slots.keys());
+        let is_copied = |name: &String| !is_internal_slot(name) && !self.logical.exempt.contains(name);
+        let is_standby = !observed.is_holder() && !observed.state.primacy.is_standby();
+        let has_copies = is_standby && own.chain(theirs).any(is_copied);
+        let has_synced = observed
+            .probe()
+            .is_some_and(|probe| probe.synced_slots().next().is_some());
+        let wants_copies = (has_copies || observed.settings.has_logical_slots()) && may_lead(observed);
+        CopySettings {
+            synchronizes: if is_direct(observed) {
+                (has_synced || wants_copies).then_some(true)
+            } else {
+                Some(false)
+            },
+            keeps_catalog_rows: has_copies,
+            wal_limit: self.logical.wal_limit.filter(|_| is_standby),
+        }
+    }
+}
+
+/// What decides which copies of logical slots the promotion of this node keeps.
+pub(super) fn at_promotion(observed: &Observation, ledger: &LedgerRecord) -> (SlotOwners, ForkProof) {
+    let reports: Vec<&Report> = observed.answer.digest.iter().map(|aged| &aged.report).collect();
+    let proof = ForkProof::of(&observed.state, &observed.config.name, &reports);
+    (owners(observed, primary_until(observed, ledger)), proof)
+}
+
+fn common_work(
+    observed: &Observation,
+    ledger: &LedgerRecord,
+    reported: BTreeMap<String, String>,
+) -> SlotWork {
+    SlotWork {
+        owners: owners(observed, primary_until(observed, ledger)),
+        reported,
+        quorums: sufficient_slots(&observed.state),
+        is_paused: observed.state.pause.is_on(),
+        ..SlotWork::default()
+    }
+}
+
+fn owners(observed: &Observation, primary_until: Option<Lsn>) -> SlotOwners {
+    let members = observed
+        .state
+        .members
+        .values()
+        .filter(|member| !member.is_witness());
+    let members = members
+        .map(|member| &member.info.name)
+        .chain(observed.state.removed.keys());
+    SlotOwners {
+        listed: observed.settings.slots.keys().cloned().collect(),
+        members: members.map(|name| slot_name(name.as_str())).collect(),
+        ignored: observed.settings.ignored_slots.clone(),
+        primary_until,
+    }
+}
+
+/// Whether a switchover or an upgrade is under way, or a rolling restart has not finished with the standbys.
+fn is_other_restart_due(observed: &Observation) -> bool {
+    let is_busy = |restart: &RollingRestart| {
+        restart.phase != RestartPhase::Wait || restart.remaining.iter().any(|name| *name != restart.primary)
+    };
+    let switchover = observed.state.switchover.as_ref();
+    switchover.is_some_and(|it| it.under_way.is_some())
+        || observed.state.upgrade().is_some()
+        || rolling_restart(observed).is_some_and(is_busy)
+}
+
+fn rolling_restart(observed: &Observation) -> Option<&RollingRestart> {
+    observed
+        .state
+        .running()
+        .find_map(|procedure| match &procedure.work {
+            Work::RollingRestart(restart) => Some(restart),
+            _ => None,
+        })
+}
+
+/// The slots in the primary's report. A physical one has no definition.
+fn reported(observed: &Observation) -> BTreeMap<String, String> {
+    primary_report(observed).map_or_else(BTreeMap::new, |report| {
+        merged(report.logical_slots.clone(), report.physical_slots.clone())
+    })
+}
+
+/// The same for a primary itself.
+fn own_slots(observed: &Observation) -> BTreeMap<String, String> {
+    merged(definitions(observed), physical_slots(observed))
+}
+
+fn merged(mut logical: BTreeMap<String, String>, physical: Option<Vec<String>>) -> BTreeMap<String, String> {
+    logical.retain(|name, _| !is_internal_slot(name));
+    logical.extend(physical.into_iter().flatten().map(|name| (name, String::new())));
+    logical
+}
+
+/// On a primary, the physical slots that clients have created.
+pub(super) fn physical_slots(observed: &Observation) -> Option<Vec<String>> {
+    let probe = observed.probe().filter(|probe| !probe.in_recovery)?;
+    let owners = owners(observed, None);
+    let unlisted = probe
+        .physical_slots
+        .iter()
+        .filter(|name| owners.is_unlisted_name(name));
+    Some(unlisted.take(REPORTED).cloned().collect())
 }
 
 /// The newest report of the present or last primary.
@@ -399,8 +636,9 @@ fn primary_report(observed: &Observation) -> Option<&Report> {
 pub(super) fn definitions(observed: &Observation) -> BTreeMap<String, String> {
     let primary = observed.probe().filter(|probe| !probe.in_recovery);
     let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
-    let durable = slots.filter(|(_, slot)| slot.is_durable);
+    let durable = slots.filter(|(name, slot)| slot.is_durable && !is_internal_slot(name));
     durable
+        .take(REPORTED)
         .map(|(name, slot)| (name.clone(), slot.definition.clone()))
         .collect()
 }
@@ -421,16 +659,12 @@ fn is_direct(observed: &Observation) -> bool {
     tags.replicatefrom.is_none() && !tags.nostream && !observed.state.primacy.is_standby()
 }
 
-/// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and continues
-/// while it has copies, because nothing else advances or drops them.
-pub(super) fn synchronization(observed: &Observation) -> Option<bool> {
-    if !is_direct(observed) {
-        return Some(false);
-    }
-    let has_copies = observed
-        .probe()
-        .is_some_and(|probe| probe.synced_slots().next().is_some());
-    (has_copies || observed.settings.has_logical_slots() && may_lead(observed)).then_some(true)
+/// Whether this standby follows one that follows by the archive alone, and so tells the primary of no catalog rows that it needs.
+fn is_apart(observed: &Observation) -> bool {
+    let source = observed
+        .cascade_source()
+        .and_then(|source| observed.state.member(source));
+    source.is_some_and(|source| source.info.tags.nostream)
 }
 
 /// Where this node's last time as primary ended; `None` if it never was one.
@@ -454,11 +688,7 @@ fn permanent(observed: &Observation, is_primary: bool) -> BTreeMap<String, Perma
         return BTreeMap::new();
     }
     let own = slot_name(me.as_str());
-    // What follows by the archive alone, directly or not, tells the primary of no catalog rows that it needs.
-    let source = observed
-        .cascade_source()
-        .and_then(|source| observed.state.member(source));
-    let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.nostream);
+    let is_apart = !is_primary && is_apart(observed);
     let mut slots = observed.settings.slots.clone();
     slots.retain(|name, slot| *name != own && !(is_apart && *slot != PermanentSlot::Physical));
     slots

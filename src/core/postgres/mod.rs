@@ -2,7 +2,9 @@
 
 mod data;
 mod server;
+mod slots;
 
 pub use crate::cluster::slot_name;
 pub use data::{ClusterHistory, Control, DataDir, Remaining, RestoreGate, Tablespace, WalOnDisk};
 pub use server::{InForce, Probe, ProbedSlot, Proof, ServerStatus, Upstream};
+pub use slots::{SlotListing, SlotNote, SlotPlace, SlotPlaces};

@@ -46,6 +46,8 @@ pub struct Probe {
     pub system_id: Option<u64>,
     /// The logical replication slots, by name.
     pub logical_slots: BTreeMap<String, ProbedSlot>,
+    /// The names of the physical slots that are neither temporary nor invalidated.
+    pub physical_slots: Vec<String>,
     /// The WAL senders of the server.
     pub walsenders: Vec<WalSender>,
     /// Settings that wait for a restart: name, current value, value after the restart.

@@ -15,7 +15,7 @@
 //! | [`restore`] | the cutover of a restore | the primary starts again; a move of data is repeated |
 //! | [`clone`] | replace the data by a base backup | the ledger records it; the old data is kept until the copy is complete |
 //! | [`rewind`] | pg_rewind | the ledger records it, and a copy replaces the data |
-//! | [`permanent_slots`] | keep permanent replication slots on a standby | it is done again |
+//! | [`permanent_slots`] | create permanent replication slots; copy all slots to a standby | it is done again |
 //! | [`unblock`] | end conflicting queries and a stuck WAL receiver on a standby | it is done again |
 //! | [`upkeep`] | checkpoints, replication slots, the proof of synchronous standbys, inspections | it is done again |
 
@@ -164,7 +164,7 @@ async fn perform(
             timelines,
             min_lsn,
             slots,
-            incomplete,
+            copies,
             standby,
         } => {
             let work = promote::promote(
@@ -174,7 +174,7 @@ async fn perform(
                 timelines,
                 min_lsn,
                 standby,
-                (slots, incomplete, successors),
+                (slots, *copies, successors),
             );
             Unblocker::new(&ops, true).during(work).await
         }
@@ -202,9 +202,11 @@ async fn perform(
             Unblocker::new(&ops, false).during(work).await?
         }
         Operation::Unblock { readers } => to_result(unblock::unblock(&ops, readers).await),
-        Operation::RestartStandby { wanted, timeout_s } => {
-            restart::restart_standby(&ops, &wanted, timeout_s).await?
-        }
+        Operation::RestartStandby {
+            wanted,
+            timeout_s,
+            missing,
+        } => restart::restart_standby(&ops, &wanted, timeout_s, missing).await?,
         Operation::RestartForParameters(wanted) => restart::restart_for_parameters(&ops, &wanted).await?,
         Operation::MaintainPrimary { checkpoint, work } => {
             let maintained = upkeep::maintain_primary(&ops, checkpoint, *work.unwrap_or_default()).await?;

@@ -1,12 +1,17 @@
-//! Creates the permanent replication slots on the primary, and keeps a standby's in step with them. Each slot is maintained by
-//! itself: a failure is reported, and the others continue. Interrupted, it is done again.
+//! Creates the permanent replication slots on the primary, and keeps a standby's copies in step with these and with the slots of
+//! clients. Each slot is maintained by itself: a failure is reported, and the others continue. Interrupted, it is done again.
 
 use super::{blocking, demote, follow};
 use crate::node::postgres_ops::PostgresOps;
-use matriarch_core::cluster::{Endpoint, Failure, Lsn, PermanentSlot, transient};
+use matriarch_core::cluster::{Failure, Lsn, PermanentSlot, transient};
 use matriarch_core::config::SYNCHRONIZES_SLOTS;
-use matriarch_core::node::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
-use matriarch_postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
+use matriarch_core::node::{
+    CopyPlan, DECODES_ON_STANDBYS, DesiredConfig, ForkProof, LogicalSlots, MissingSlots, OperationResult,
+    SlotOwners, SlotWork,
+};
+use matriarch_postgres::{
+    LogicalSlotState, SlotFiles, SlotListing, SlotNote, SlotPlace, SlotPlaces, slot_name,
+};
 use matriarch_watch::Latest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
@@ -14,12 +19,6 @@ use std::time::Duration;
 
 /// Time that a standby gets to stop cleanly before slots are copied to it.
 const STOP: Duration = Duration::from_secs(60);
-
-/// The first major version in which a standby can have logical slots of its own.
-const DECODES_ON_STANDBYS: u32 = 16;
-
-/// So many slots are maintained without checking whether they fit.
-const ALWAYS_TRIED: usize = 16;
 
 /// The slots that could not be maintained, one message each.
 #[derive(Default)]
@@ -48,11 +47,12 @@ async fn drop_each(ops: &PostgresOps, names: &[String], problems: &mut Problems)
     left
 }
 
-/// Drops what is permanent no longer, creates the physical slots, and advances all to where they stand on the primary. Returns the
-/// state of the logical ones.
+/// Drops obsolete copies, creates the physical ones, and advances all to where they stand on the primary. Returns the state of the
+/// logical ones.
 pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
-    let (synchronizes, synced) = if ops.postgres.version().major >= SYNCHRONIZES_SLOTS {
+    let major = ops.postgres.version().major;
+    let (synchronizes, synced) = if major >= SYNCHRONIZES_SLOTS {
         server.synchronized().await?
     } else {
         (false, Vec::new())
@@ -60,14 +60,6 @@ pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Resul
     if let Some(postmaster) = ops.guard.watch().latest().postmaster.filter(|_| synchronizes) {
         server.synchronize(postmaster).await?;
     }
-    let decodes = ops.postgres.version().major >= DECODES_ON_STANDBYS;
-    let keeps = |name: &str, database: &str, plugin: &str| {
-        let mut ignored = work.ignored.iter();
-        work.permanent.contains_key(name)
-            || ignored.any(|pattern| pattern.fits(name, Some((database, plugin))))
-    };
-    let end = decodes.then(|| work.primary_until.unwrap_or_default());
-    server.drop_left(end, keeps).await?;
     let (lingering, gone): (Vec<String>, Vec<String>) = work
         .dismissed
         .iter()
@@ -75,114 +67,207 @@ pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Resul
         .partition(|name| synced.contains(name));
     let mut problems = Problems::default();
     let in_use = drop_each(ops, &gone, &mut problems).await;
-    let mut logical = follow(ops, work, synchronizes, &mut problems).await?;
-    logical.lingering = [lingering, in_use].concat();
-    logical.problems = problems.0;
-    // A permanent one stays until a copy can take its place.
+    let ours = server.list().await?;
+    let theirs = primary_slots(ops, work, &ours).await?;
+    let postgres = ops.postgres.clone();
+    let (oldest, free) = blocking(move || Ok((postgres.wal().oldest(), postgres.free_wal_bytes()?))).await?;
+    let wal_limit = free.saturating_add(oldest.map_or(0, |oldest| oldest.behind(ours.position))) / 2;
+    let plan = CopyPlan::new(work, major, &ours, theirs.as_ref(), wal_limit);
+    if !plan.obsolete.is_empty() {
+        tracing::info!(
+            "dropping this standby's copies of the replication slots {}",
+            plan.obsolete.join(", ")
+        );
+    }
+    drop_each(ops, &plan.obsolete, &mut problems).await;
+    follow_physical(ops, work, &plan, (&ours, theirs.as_ref()), &mut problems).await;
+    let (_, followed) = by_type(&plan.followed);
+    let mut logical = if let Some(theirs) = &theirs {
+        follow_logical(
+            ops,
+            work,
+            &followed,
+            (theirs, oldest),
+            synchronizes,
+            &mut problems,
+        )
+        .await?
+    } else {
+        let mut known = work.logical.clone();
+        known.missing.clear();
+        known.unsynchronized.clear();
+        known.complete.retain(|name| followed.contains_key(name));
+        let files = SlotFiles(ops.postgres.clone());
+        known.marked = followed
+            .into_keys()
+            .filter(|name| files.is_marked(name))
+            .collect();
+        known
+    };
+    logical.notes = note_copies(ops, work, &plan, theirs.as_ref(), &mut problems).await?;
+    // A followed one stays until a copy can take its place.
     let is_stranded =
-        |name: &String| !synchronizes && !work.may_synchronize && !work.permanent.contains_key(name);
+        |name: &String| !synchronizes && !work.may_synchronize && !plan.followed.contains_key(name);
     logical.stranded = synced.into_iter().filter(is_stranded).collect();
+    logical.lingering = [lingering, in_use].concat();
+    logical.followed = plan
+        .followed
+        .into_keys()
+        .filter(|name| !work.owners.listed.contains(name))
+        .collect();
+    if theirs.is_some() || !work.asks_primary {
+        logical.exempt = plan.exempt;
+        logical.wal_limit = plan
+            .is_overdrawn
+            .then(|| work.logical.wal_limit.unwrap_or(wal_limit));
+    }
+    logical.problems = [plan.problems, problems.0].concat();
     Ok(logical)
 }
 
-async fn follow(
+/// The slots of the primary; `None` if there is none, or no slot concerns it.
+async fn primary_slots(
     ops: &PostgresOps,
     work: &SlotWork,
-    synchronizes: bool,
-    problems: &mut Problems,
-) -> Result<LogicalSlots, Failure> {
-    let server = ops.session.slots();
-    let (mut physical, logical) = by_type(&work.permanent);
-    let surplus = surplus(ops, work, problems).await;
-    physical.retain(|name| !surplus.contains(name));
-    for name in &physical {
-        problems.note(name, server.ensure_named(from_ref(name), true).await);
-    }
-    let Some(primary) = work.primary.as_ref().filter(|_| !work.permanent.is_empty()) else {
-        let mut known = work.logical.clone();
-        known.missing.clear();
-        known.complete.retain(|name| logical.contains_key(name));
-        let files = SlotFiles(ops.postgres.clone());
-        known.marked = logical.into_keys().filter(|name| files.is_marked(name)).collect();
-        return Ok(known);
+    ours: &SlotListing,
+) -> Result<Option<SlotListing>, Failure> {
+    let has_copies = ours
+        .slots
+        .values()
+        .any(|slot| slot.note.is_some() || slot.logical.is_some());
+    let is_concerned = work.asks_primary || has_copies || !work.permanent.is_empty();
+    let primary = match &work.primary {
+        Some(primary) if is_concerned && work.is_in_primary_cluster => primary,
+        _ => return Ok(None),
     };
-    let mut names: Vec<String> = work.permanent.keys().cloned().collect();
-    names.push(work.feeder.clone());
-    // While no voter answers, only the primary has the positions of the members' slots.
-    let members = work.slots.keep.iter().map(|name| slot_name(name.as_str()));
-    let members: Vec<String> = members.filter(|name| !names.contains(name)).collect();
-    names.extend(members.iter().cloned());
-    let theirs = ops.postgres.places_on(primary, &names).await?;
-    let to = |name: &String| Some((name.clone(), theirs.get(name)?.restart?));
-    let places: Vec<(String, Lsn)> = physical.iter().chain(&members).filter_map(to).collect();
-    for place in &places {
-        problems.note(&place.0, server.advance_named(from_ref(place)).await);
-    }
-    if logical.is_empty() {
-        return Ok(LogicalSlots::default());
-    }
-    follow_logical(ops, work, &theirs, synchronizes, problems).await
+    let mut theirs = ops.postgres.slots_of(primary).await?;
+    theirs.slots.retain(|_, slot| slot.note != Some(SlotNote::Lost));
+    Ok(theirs.timeline.is_some().then_some(theirs))
 }
 
-/// Advances the logical slots that PostgreSQL does not synchronize.
+/// Creates the physical copies, and advances them and the members' slots.
+async fn follow_physical(
+    ops: &PostgresOps,
+    work: &SlotWork,
+    plan: &CopyPlan,
+    (ours, theirs): (&SlotListing, Option<&SlotListing>),
+    problems: &mut Problems,
+) {
+    let server = ops.session.slots();
+    let surplus = surplus(work, ours, problems);
+    let original = |name: &String| theirs?.slots.get(name);
+    let (mut physical, _) = by_type(&plan.followed);
+    physical.retain(|name| !surplus.contains(name));
+    for name in &physical {
+        if work.permanent.contains_key(name) {
+            problems.note(name, server.ensure_named(from_ref(name), true).await);
+        } else if let Some(original) = original(name) {
+            // Without its note the copy would pass for a client's slot, so this is not interrupted.
+            let copying = copy_physical(
+                ops.clone(),
+                name.clone(),
+                original.clone(),
+                ours.slots.get(name).cloned(),
+            );
+            let copied = tokio::spawn(copying).await.map_err(Failure::transient);
+            problems.note(name, copied.flatten());
+        }
+    }
+    // While no voter answers, only the primary has the positions of the members' slots.
+    let members = work.slots.keep.iter().map(|name| slot_name(name.as_str()));
+    for name in physical.into_iter().chain(members) {
+        if let Some(to) = original(&name).and_then(|slot| slot.restart) {
+            problems.note(&name, server.advance_named(&[(name.clone(), to)]).await);
+        }
+    }
+}
+
+/// Creates the copy of an unlisted physical slot, or replaces one that differs in type or in whether it retains WAL.
+async fn copy_physical(
+    ops: PostgresOps,
+    name: String,
+    original: SlotPlace,
+    mut copy: Option<SlotPlace>,
+) -> Result<(), Failure> {
+    let server = ops.session.slots();
+    let differs =
+        |copy: &mut SlotPlace| copy.logical.is_some() || original.restart.is_none() && copy.restart.is_some();
+    if copy.take_if(differs).is_some() {
+        server.drop_permanent(from_ref(&name)).await?;
+    }
+    if original.restart.is_some() {
+        server.ensure_named(from_ref(&name), true).await?;
+    } else if copy.is_none() {
+        server.create_unreserved(&name).await?;
+    }
+    let files = SlotFiles(ops.postgres.clone());
+    blocking(move || files.note_as_copy(&name)).await
+}
+
+/// Advances the logical slots that PostgreSQL does not synchronize. `followed` has the database of each slot.
 async fn follow_logical(
     ops: &PostgresOps,
     work: &SlotWork,
-    theirs: &SlotPlaces,
+    followed: &BTreeMap<String, String>,
+    (theirs, oldest): (&SlotListing, Option<Lsn>),
     synchronizes: bool,
     problems: &mut Problems,
 ) -> Result<LogicalSlots, Failure> {
+    if followed.is_empty() {
+        return Ok(LogicalSlots::default());
+    }
     let server = ops.session.slots();
-    let (_, mut logical) = by_type(&work.permanent);
-    let all: Vec<String> = logical.keys().cloned().collect();
-    let mut ours = server.places(&all).await?;
+    let theirs = &theirs.slots;
+    let mut ours = server.list().await?.slots;
+    ours.retain(|name, _| followed.contains_key(name));
     // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL skips it until it gets that.
     let is_synchronized =
         |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
-    if all
-        .iter()
+    if followed
+        .keys()
         .any(|name| is_synchronized(name) && !ours.contains_key(name))
         && let Err(why) = server.synchronize_once().await
     {
         tracing::debug!("{why}");
     }
-    ours.retain(|_, slot| !slot.is_synced);
-    // Nothing advances the copy of a slot that the primary has lost, so it would retain WAL forever.
-    let is_orphan = |name: &String| {
-        let is_protected = work.ignored.iter().any(|pattern| match work.permanent.get(name) {
-            Some(PermanentSlot::Logical { database, plugin }) => pattern.fits(name, Some((database, plugin))),
-            _ => false,
-        });
-        !is_protected && theirs.get(name).is_none_or(|slot| slot.is_invalid)
-    };
-    // The slot was altered, or created again while this standby was down.
-    let differs = |name: &String| {
-        let both = ours.get(name).zip(theirs.get(name));
-        both.is_some_and(|(copy, original)| copy.definition != original.definition)
-    };
-    let obsolete = ours
-        .keys()
-        .filter(|name| is_synchronized(name) || is_orphan(name) || differs(name));
-    let obsolete: Vec<String> = obsolete.cloned().collect();
-    drop_each(ops, &obsolete, problems).await;
-    ours.retain(|name, slot| !slot.is_invalid && !obsolete.contains(name));
     // The creation of a slot waits for all open transactions. Until it ends there is nothing to copy, and no reason to restart.
-    let is_usable = |name: &String| {
+    let usable = |name: &String| {
         theirs
             .get(name)
-            .is_some_and(|slot| !slot.is_invalid && slot.confirmed.is_some())
+            .filter(|slot| !slot.is_invalid && slot.confirmed.is_some())
     };
-    logical.retain(|name, _| !is_synchronized(name) && is_usable(name));
+    let is_unsynchronized = |name: &&String| {
+        let has_wal = usable(name).is_some_and(|slot| slot.restart >= oldest);
+        is_synchronized(name) && has_wal && ours.get(*name).is_none_or(|copy| copy.is_temporary)
+    };
+    let unsynchronized = followed.keys().filter(is_unsynchronized).cloned().collect();
+    ours.retain(|_, slot| !slot.is_synced);
+    let is_obsolete =
+        |(name, copy): &(&String, &SlotPlace)| match theirs.get(*name).filter(|slot| !slot.is_invalid) {
+            // The slot was altered, or created again.
+            Some(original) => is_synchronized(name) || copy.definition != original.definition,
+            // Nothing advances the copy of a slot that the primary has lost, so it would retain WAL forever.
+            None => !work.is_paused && !work.owners.ignores(name, copy),
+        };
+    let obsolete: Vec<String> = ours
+        .iter()
+        .filter(is_obsolete)
+        .map(|(name, _)| name.clone())
+        .collect();
+    drop_each(ops, &obsolete, problems).await;
+    ours.retain(|name, slot| !slot.is_invalid && !obsolete.contains(name));
+    let mut logical = followed.clone();
+    logical.retain(|name, _| !is_synchronized(name) && usable(name).is_some());
     let names: Vec<String> = logical.keys().cloned().collect();
-    let wal = ops.postgres.wal();
-    let oldest = blocking(move || Ok(wal.oldest())).await?;
     // A rewind or a clone removes the mark with the slot.
     let mut known = work.logical.clone();
     let files = SlotFiles(ops.postgres.clone());
     known.complete.append(&mut known.before_restart);
     known.complete.retain(|name| files.is_marked(name));
     let mut slots = classify(&known, &names, &ours, oldest, theirs, &work.feeder);
-    if !ops.postgres.version().is_tested() {
+    if ops.postgres.version().is_tested() {
+        slots.unsynchronized = unsynchronized;
+    } else {
         problems.0.extend(slots.missing.drain(..).map(|name| {
             format!(
                 "logical replication slot {name} would be lost in a failover, because slot files are not \
@@ -190,14 +275,143 @@ async fn follow_logical(
             )
         }));
     }
-    mark(ops, all, slots.complete.clone()).await?;
+    mark(ops, followed.keys().cloned().collect(), slots.complete.clone()).await?;
     for (name, database) in &logical {
         let confirmed = theirs.get(name).and_then(|place| place.confirmed);
-        if let Some(to) = confirmed.filter(|_| ours.get(name).is_some_and(|own| own.restart >= oldest)) {
+        let is_behind = |own: &SlotPlace| own.restart >= oldest && own.confirmed < confirmed;
+        if let Some(to) = confirmed.filter(|_| ours.get(name).is_some_and(is_behind)) {
             problems.note(name, server.advance_logical(name, database, to).await);
         }
     }
     Ok(slots)
+}
+
+/// Notes beside each logical copy what the primary has shown of its slot; returns the notes of all.
+async fn note_copies(
+    ops: &PostgresOps,
+    work: &SlotWork,
+    plan: &CopyPlan,
+    theirs: Option<&SlotListing>,
+    problems: &mut Problems,
+) -> Result<BTreeMap<String, SlotNote>, Failure> {
+    let mut notes = BTreeMap::new();
+    if plan.followed.is_empty() && theirs.is_none() {
+        return Ok(notes);
+    }
+    for (name, slot) in &ops.session.slots().list().await?.slots {
+        let is_followed = plan.followed.contains_key(name) && slot.logical.is_some();
+        let original = theirs.and_then(|theirs| theirs.slots.get(name));
+        let is_usable = |original: &SlotPlace| original.confirmed.is_some() && !original.is_invalid;
+        // Any other exempt slot with a note is a copy that has yet to be dropped.
+        let is_released = plan.exempt.contains(name) && (slot.is_synced || slot.note == Some(SlotNote::Lost));
+        let note = match (theirs, original) {
+            _ if plan.namesakes.contains(name) => Some(SlotNote::Lost),
+            (Some(theirs), Some(original)) if is_followed && is_usable(original) => {
+                theirs.note_for(original, &work.quorums)
+            }
+            (Some(_), _) if is_released => None,
+            _ => slot.note,
+        };
+        let is_noted = problems
+            .note(name, set_note(ops, name, slot, note).await)
+            .is_some();
+        if let Some(note) = note.filter(|_| is_followed && is_noted) {
+            notes.insert(name.clone(), note);
+        }
+    }
+    Ok(notes)
+}
+
+async fn set_note(
+    ops: &PostgresOps,
+    name: &str,
+    slot: &SlotPlace,
+    note: Option<SlotNote>,
+) -> Result<(), Failure> {
+    if slot.note == note {
+        return Ok(());
+    }
+    let files = SlotFiles(ops.postgres.clone());
+    let name = name.to_owned();
+    blocking(move || files.note(&name, note)).await
+}
+
+/// Before a promotion: drops the copies of logical slots that must not be used, so that their consumers get an error. Returns those that
+/// only a primary can drop.
+pub(super) async fn give_up_unproven(
+    ops: &PostgresOps,
+    owners: &SlotOwners,
+    proof: ForkProof,
+) -> Result<Vec<String>, Failure> {
+    let server = ops.session.slots();
+    let ours = server.list().await?;
+    let files = SlotFiles(ops.postgres.clone());
+    let mut left = Vec::new();
+    for (name, slot) in &ours.slots {
+        let is_copy = owners.is_copy(
+            name,
+            &ours,
+            ops.postgres.version().major,
+            ours.extension_slots.is_some(),
+        );
+        let is_concerned = slot.logical.is_some() && !slot.is_temporary && (is_copy || slot.note.is_some());
+        let is_complete = slot.is_synced || files.is_marked(name);
+        let objection = proof
+            .objection(slot.note)
+            .or((!is_complete).then_some("its copy is incomplete"));
+        let Some(why) = objection.filter(|_| is_concerned) else {
+            continue;
+        };
+        report_loss(name, why);
+        if let Err(why) = set_note(ops, name, slot, Some(SlotNote::Lost)).await {
+            tracing::warn!("{why}");
+        }
+        if slot.is_synced || server.drop_forcibly(name).await.is_err() {
+            left.push(name.clone());
+        }
+    }
+    Ok(left)
+}
+
+/// The same for a standby that is down, as far as its notes tell. [`give_up_unproven`] follows once it accepts connections.
+pub(super) async fn remove_unproven(ops: &PostgresOps, proof: ForkProof) -> Result<(), Failure> {
+    let files = SlotFiles(ops.postgres.clone());
+    blocking(move || {
+        for (name, note) in files.logical_notes()? {
+            if let Some(why) = proof.objection(Some(note)) {
+                report_loss(&name, why);
+                files.remove(&name)?;
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+fn report_loss(name: &str, why: &str) {
+    tracing::error!(
+        "logical replication slot {name} is lost, because {why}. Hint: resynchronize its consumer"
+    );
+}
+
+/// On a primary: drops the slots that its promotion has given up. A failure is left to the next maintenance.
+pub(super) async fn drop_lost(ops: &PostgresOps, names: &[String]) {
+    for name in names {
+        if let Err(why) = ops.session.slots().drop_forcibly(name).await {
+            tracing::error!("could not drop replication slot {name}, which must not be used: {why}");
+        }
+    }
+}
+
+/// The same after an interruption. Returns the other slots.
+pub(super) async fn drop_noted_as_lost(ops: &PostgresOps) -> Result<SlotListing, Failure> {
+    let mut own = ops.session.slots().list().await?;
+    let lost = own
+        .slots
+        .extract_if(.., |_, slot| slot.note == Some(SlotNote::Lost));
+    let lost: Vec<String> = lost.map(|(name, _)| name).collect();
+    drop_lost(ops, &lost).await;
+    Ok(own)
 }
 
 /// Notes on disk which of these logical slots are complete, for a promotion that follows a restart without a primary to ask.
@@ -211,48 +425,31 @@ async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> R
     .await
 }
 
-/// Drops the dismissed slots on the primary, and creates the permanent ones that have never existed.
-pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> LogicalSlots {
-    let slots = &work.permanent;
+/// Drops the dismissed slots on the primary, creates the permanent ones that have never existed, and notes all that standbys copy.
+pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
     let mut problems = Problems::default();
-    let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
     let lingering = drop_each(ops, &work.dismissed, &mut problems).await;
-    let (physical, logical) = by_type(slots);
+    let (physical, logical) = by_type(&work.permanent);
     let logical: Vec<String> = logical.into_keys().collect();
     let own = work.has_inherited_slots.then_some(work.dismissed.as_slice());
     if let Err(why) = server.forget_logical_except(&logical, own).await {
         problems.0.push(why.to_string());
     }
-    let surplus = surplus(ops, work, &mut problems).await;
+    let surplus = surplus(work, &drop_noted_as_lost(ops).await?, &mut problems);
     for name in physical.iter().filter(|name| !surplus.contains(*name)) {
         problems.note(name, server.ensure_named(from_ref(name), false).await);
     }
-    for (name, slot) in slots.iter().filter(|(name, _)| !surplus.contains(*name)) {
+    let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
+    for (name, slot) in work.permanent.iter().filter(|(name, _)| !surplus.contains(*name)) {
         let PermanentSlot::Logical { database, plugin } = slot else {
             continue;
         };
         let state = server.ensure_logical(name, database, plugin, synchronized).await;
-        let Some(state) = problems.note(name, state) else {
-            continue;
-        };
-        let usable = matches!(state, LogicalSlotState::Usable | LogicalSlotState::Unsynchronized)
-            .then(|| name.clone());
-        problems.note(name, mark(ops, vec![name.clone()], Vec::from_iter(usable)).await);
-        let state = match state {
-            LogicalSlotState::Unsynchronized if work.is_synchronous => {
-                problems.0.push(format!(
-                    "logical replication slot {name} was created without the failover option, so its \
-                     consumer can skip rows after a failover. Hint: disable the subscription, run ALTER \
-                     SUBSCRIPTION ... SET (failover = true), and enable it"
-                ));
-                continue;
-            }
-            LogicalSlotState::Usable | LogicalSlotState::Unsynchronized | LogicalSlotState::Unfinished => {
-                continue;
-            }
-            LogicalSlotState::Invalidated => "invalidated",
-            LogicalSlotState::Lost => "lost",
+        let state = match problems.note(name, state) {
+            Some(LogicalSlotState::Invalidated) => "invalidated",
+            Some(LogicalSlotState::Lost) => "lost",
+            Some(LogicalSlotState::Usable | LogicalSlotState::Unfinished) | None => continue,
         };
         problems.0.push(format!(
             "logical replication slot {name} is {state} and is not recreated, because its consumer \
@@ -267,42 +464,52 @@ pub(super) async fn maintain_on_primary(ops: &PostgresOps, work: &SlotWork) -> L
     {
         tracing::debug!("{why}");
     }
-    // Standbys also synchronize slots that are not permanent.
-    let mut unusable = server.invalidated().await.unwrap_or_else(|why| {
-        problems.0.push(why.to_string());
-        Vec::new()
-    });
-    let files = SlotFiles(ops.postgres.clone());
-    unusable.extend(logical.into_iter().filter(|name| files.is_absent(name)));
-    LogicalSlots {
-        unusable,
+    let own = server.list().await?;
+    note_originals(ops, work, &own, &mut problems).await;
+    let is_unusable = |name: &String| own.slots.get(name).is_none_or(|slot| slot.is_invalid);
+    Ok(LogicalSlots {
+        unusable: logical.into_iter().filter(is_unusable).collect(),
         lingering,
         problems: problems.0,
         ..LogicalSlots::default()
+    })
+}
+
+/// Notes the slots of a primary like copies, which they are once it is a standby.
+async fn note_originals(ops: &PostgresOps, work: &SlotWork, own: &SlotListing, problems: &mut Problems) {
+    for (name, slot) in own
+        .slots
+        .iter()
+        .filter(|(_, slot)| slot.note != Some(SlotNote::Lost))
+    {
+        let is_listed = work.permanent.contains_key(name) && slot.logical.is_some();
+        let is_copied = is_listed || work.owners.is_unlisted(name, slot);
+        // The directory of a logical slot may vanish until its creation has ended.
+        let is_created = slot.logical.is_none() || slot.confirmed.is_some();
+        let note = own
+            .note_for(slot, &work.quorums)
+            .filter(|_| is_copied && is_created);
+        problems.note(name, set_note(ops, name, slot, note).await);
+        if slot.logical.is_some() && note.is_some() {
+            let usable = Vec::from_iter((!slot.is_invalid).then(|| name.clone()));
+            problems.note(name, mark(ops, vec![name.clone()], usable).await);
+        }
     }
 }
 
-/// The missing slots beyond the first `max_replication_slots`. They cannot fit, and failing for each would delay the node's other work.
-async fn surplus(ops: &PostgresOps, work: &SlotWork, problems: &mut Problems) -> BTreeSet<String> {
-    if work.permanent.len() <= ALWAYS_TRIED {
-        return BTreeSet::new();
-    }
-    let mut missing: Vec<String> = work.permanent.keys().cloned().collect();
-    let server = ops.session.slots();
-    let read = tokio::try_join!(
-        server.places(&missing),
-        ops.session.numbers(&["max_replication_slots"])
-    );
-    let Ok((existing, limits)) = read.inspect_err(|why| problems.0.push(why.to_string())) else {
-        return missing.into_iter().collect();
-    };
-    missing.retain(|name| !existing.contains_key(name));
-    let limit = limits.into_values().next().unwrap_or(0) as usize;
-    let surplus: BTreeSet<String> = missing.into_iter().skip(limit).collect();
+/// The missing permanent slots beyond the first `max_replication_slots`. They cannot fit, and failing for each would delay the node's
+/// other work.
+fn surplus(work: &SlotWork, own: &SlotListing, problems: &mut Problems) -> BTreeSet<String> {
+    let missing = work
+        .permanent
+        .keys()
+        .filter(|name| !own.slots.contains_key(*name));
+    let surplus: BTreeSet<String> = missing.skip(own.limit).cloned().collect();
     if !surplus.is_empty() {
         problems.0.push(format!(
-            "slots lists {} replication slots, but max_replication_slots is {limit}. Hint: raise it, or remove slots",
-            work.permanent.len()
+            "slots lists {} replication slots, but max_replication_slots is {}. Hint: raise it, or remove slots",
+            work.permanent.len(),
+            own.limit
         ));
     }
     surplus
@@ -353,7 +560,7 @@ fn classify(
             .copied()
             .or(original.catalog_xmin)
             .filter(|_| has_reached(kept));
-        if known.complete.contains(name) || has_reached(since) && !copy.is_ahead {
+        if known.complete.contains(name) || has_reached(since) && !copy.is_ahead && !copy.is_active {
             slots.complete.push(name.clone());
         } else if let Some(since) = since {
             slots.since.insert(name.clone(), since);
@@ -367,31 +574,55 @@ fn is_before(one: u32, other: u32) -> bool {
     other.wrapping_sub(one) < u32::MAX / 2
 }
 
-/// Copies logical slots from the primary, and removes `stranded` ones, while this standby is down: it reads them only when it starts.
-pub(super) async fn copy(
+/// The files of the slots that a standby lacks, by name.
+pub(super) async fn fetch(
     ops: &PostgresOps,
-    wanted: &DesiredConfig,
-    missing: Option<(Vec<String>, Endpoint)>,
-    stranded: Vec<String>,
-) -> Result<OperationResult, Failure> {
-    let states = match missing {
-        Some((names, primary)) => ops.postgres.slot_files_of(&primary, &names).await?,
-        None => BTreeMap::new(),
-    };
-    if states.is_empty() && stranded.is_empty() {
-        return Err(transient!(
-            "the replication slot does not exist on the primary yet"
-        ));
+    missing: Option<&MissingSlots>,
+) -> Result<BTreeMap<String, Vec<u8>>, Failure> {
+    let mut states = BTreeMap::new();
+    if let Some(missing) = missing {
+        for (names, is_synced) in [(&missing.names, false), (&missing.to_synchronize, true)] {
+            if !names.is_empty() {
+                states.extend(
+                    ops.postgres
+                        .slot_files_of(&missing.primary, names, is_synced)
+                        .await?,
+                );
+            }
+        }
     }
-    demote::stop(ops, STOP).await?;
+    Ok(states)
+}
+
+/// Removes the `stranded` slots of a standby that is down, and writes the files of others. It reads them only when it starts.
+pub(super) async fn install(
+    ops: &PostgresOps,
+    states: BTreeMap<String, Vec<u8>>,
+    stranded: Vec<String>,
+) -> Result<(), Failure> {
     let files = SlotFiles(ops.postgres.clone());
-    let write = move || {
+    blocking(move || {
         stranded.iter().try_for_each(|name| files.remove(name))?;
         states
             .iter()
             .try_for_each(|(name, state)| files.write(name, state))
-    };
-    let written = blocking(write).await;
+    })
+    .await
+}
+
+/// Restarts a standby to copy logical slots from the primary, and to remove `stranded` ones.
+pub(super) async fn copy(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    missing: Option<MissingSlots>,
+    stranded: Vec<String>,
+) -> Result<OperationResult, Failure> {
+    let states = fetch(ops, missing.as_ref()).await?;
+    if states.is_empty() && stranded.is_empty() {
+        return Err(transient!("the replication slot does not exist on the primary"));
+    }
+    demote::stop(ops, STOP).await?;
+    let written = install(ops, states, stranded).await;
     // The standby continues without the slots if they could not be written.
     let started = follow::start(ops, wanted).await?;
     written.map(|()| started)
@@ -400,7 +631,6 @@ pub(super) async fn copy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use matriarch_postgres::SlotPlace;
 
     #[test]
     fn a_slot_copy_outside_the_local_wal_is_never_complete() {

@@ -6,12 +6,12 @@
 
 use super::follow::await_receiver_exit;
 use super::start_deadline::StartDeadline;
-use super::{POLL_INTERVAL, Successors, fork_of, in_epoch, until};
+use super::{POLL_INTERVAL, Successors, fork_of, in_epoch, permanent_slots, until};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
-use matriarch_core::node::{DesiredConfig, OperationResult, Standby};
-use matriarch_postgres::{Archiver, MissingWal, Probe, Progress, SlotFiles};
+use matriarch_core::node::{DesiredConfig, ForkProof, OperationResult, SlotOwners, Standby};
+use matriarch_postgres::{Archiver, MissingWal, Probe, Progress};
 use matriarch_watch::Latest;
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) async fn promote(
     (current, target): (Timeline, Timeline),
     min_lsn: Option<Lsn>,
     standby: Standby,
-    (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
+    (slots, (owners, proof), successors): (Vec<MemberName>, (SlotOwners, ForkProof), Successors),
 ) -> OperationResult {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
         return OperationResult::Declined(epoch, why.to_string());
@@ -53,10 +53,18 @@ pub(super) async fn promote(
             may_overlap,
             received,
             is_replayed,
+            has_logical_slots,
         } = match standby {
-            Standby::Stopped => Box::pin(start(&ops, &wanted, epoch, min_lsn, &mut deadline)).await?,
+            Standby::Stopped => {
+                permanent_slots::remove_unproven(&ops, proof).await?;
+                Box::pin(start(&ops, &wanted, epoch, min_lsn, &mut deadline)).await?
+            }
             _ => prepare(&ops, &wanted, standby == Standby::Armed, can_reload, min_lsn).await?,
         };
+        let mut lost = Vec::new();
+        if has_logical_slots {
+            lost = permanent_slots::give_up_unproven(&ops, &owners, proof).await?;
+        }
         ops.postgres.wal().reserve_timelines(current, target)?;
         // Standbys cannot stream without their slots, and commits may wait for standbys. A standby can have slots too, so they
         // are created while it ends its recovery; if that fails, they are created again afterwards.
@@ -80,6 +88,10 @@ pub(super) async fn promote(
             ops.session.promote().await?;
         }
         let ((), early) = tokio::try_join!(await_promotion(&ops, deadline, target), meanwhile)?;
+        if standby == Standby::Stopped {
+            lost = permanent_slots::give_up_unproven(&ops, &owners, proof).await?;
+        }
+        permanent_slots::drop_lost(&ops, &lost).await;
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
@@ -93,7 +105,6 @@ pub(super) async fn promote(
         {
             tracing::warn!("{why}");
         }
-        drop_incomplete(&ops, incomplete).await;
         set_standby_signal(&ops).await?;
         Ok(Some(target))
     };
@@ -107,6 +118,8 @@ struct Prepared {
     /// The end of the WAL that it has received, and whether all of that has been replayed.
     received: Lsn,
     is_replayed: bool,
+    /// Whether it answers, and has logical slots.
+    has_logical_slots: bool,
 }
 
 /// Prepares a running standby.
@@ -133,6 +146,7 @@ async fn prepare(
         );
         ops.session.arm().await?;
     }
+    let has_logical_slots = !probe.logical_slots.is_empty();
     let (received, is_replayed) = verify_wal(ops, probe, min_lsn)
         .await
         .map_err(Failure::transient)?;
@@ -140,6 +154,7 @@ async fn prepare(
         may_overlap,
         received,
         is_replayed,
+        has_logical_slots,
     })
 }
 
@@ -175,6 +190,7 @@ async fn start(
         may_overlap: false,
         received,
         is_replayed: true,
+        has_logical_slots: false,
     })
 }
 
@@ -196,23 +212,6 @@ async fn verify_wal(ops: &PostgresOps, mut probe: Probe, min: Lsn) -> Result<(Ls
     Ok((end(&probe), true))
 }
 
-/// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.
-async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
-    let files = SlotFiles(ops.postgres.clone());
-    names.retain(|name| !files.is_marked(name) && !files.is_absent(name));
-    if names.is_empty() {
-        return;
-    }
-    let shown = names.join(", ");
-    tracing::error!(
-        "dropping replication slots {shown}, which were incomplete on this standby; their consumers \
-         must be resynchronized"
-    );
-    if let Err(why) = ops.session.slots().drop_permanent(&names).await {
-        tracing::error!("could not drop replication slots {shown}, which must not be used: {why}");
-    }
-}
-
 /// Makes every later start of this directory a standby.
 async fn set_standby_signal(ops: &PostgresOps) -> Result<(), Failure> {
     let data = ops.postgres.data();
@@ -226,6 +225,9 @@ pub(super) async fn resume(
     timeline: Option<Timeline>,
 ) -> Result<OperationResult, Failure> {
     set_standby_signal(ops).await?;
+    if let Err(why) = permanent_slots::drop_noted_as_lost(ops).await {
+        tracing::warn!("{why}");
+    }
     Ok(OperationResult::Promoted(epoch, fork_of(ops, timeline).await))
 }
 

@@ -6,11 +6,11 @@
 //! interruption leaves a server that comes up as a standby.
 
 use super::start_deadline::StartDeadline;
-use super::{Successors, demote, follow, in_epoch, until};
+use super::{Successors, demote, follow, in_epoch, permanent_slots, until};
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Settings, WalEnd, transient};
-use matriarch_core::node::{DesiredConfig, OperationResult};
+use matriarch_core::node::{DesiredConfig, MissingSlots, OperationResult};
 use matriarch_postgres::Probe;
 use std::time::Duration;
 
@@ -88,6 +88,7 @@ pub(super) async fn restart_standby(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     timeout_s: u64,
+    missing: Option<MissingSlots>,
 ) -> Result<OperationResult, Failure> {
     if let Ok(Err(why)) = ops.filter.try_restart(ops.effective(&wanted.settings)).await {
         return Err(transient!(
@@ -95,8 +96,15 @@ pub(super) async fn restart_standby(
         ));
     }
     ops.filter.forget_refused().await;
+    let slots = permanent_slots::fetch(ops, missing.as_ref()).await;
     // What a stop leaves is ended before the start.
-    let _ = demote::stop(ops, STOP).await;
+    let stopped = demote::stop(ops, STOP).await;
+    let copy_slots = async { permanent_slots::install(ops, slots?, Vec::new()).await };
+    if stopped.is_ok()
+        && let Err(why) = copy_slots.await
+    {
+        tracing::warn!("could not copy the logical replication slots: {why}");
+    }
     let started = start_standby_and_wait(ops, wanted, timeout_s).await;
     if started.is_err()
         && let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await

@@ -195,7 +195,7 @@ pub(super) async fn maintain_primary(
         ops.session.checkpoint().await?;
         return Ok(LogicalSlots::default());
     }
-    Ok(permanent_slots::maintain_on_primary(ops, &work).await)
+    permanent_slots::maintain_on_primary(ops, &work).await
 }
 
 /// Drops the slots of removed members, which ends their streams.
@@ -219,9 +219,12 @@ async fn revoke_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Fail
 pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
     let own = ops.session.slots();
     own.remove(&work.slots.drop, &work.slots.keep).await?;
-    own.ensure_on_standby(&work.slots.keep).await?;
+    // If there is no room for a member's slot, the copy of another one makes way.
+    let ensured = own.ensure_on_standby(&work.slots.keep).await;
     own.advance(&work.reached).await?;
-    permanent_slots::sync_on_standby(ops, &work).await
+    let copies = permanent_slots::sync_on_standby(ops, &work).await;
+    ensured?;
+    copies
 }
 
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary is streaming. A standby that is just

@@ -1,11 +1,12 @@
-//! Permanent replication slots (`slots`): created on the primary, kept in step with it on every standby that may be promoted.
+//! The replication slots that are not members': those in `slots`, which are created on the primary, and those that clients create there.
+//! Both are kept in step with the primary on every standby that may be promoted.
 //!
 //! A physical slot exists on every such server, and is advanced on a standby to where it stands on the primary. PostgreSQL 17 and
 //! newer do the same with logical slots by themselves (`sync_replication_slots`), if the slot has `failover` and the standby streams
 //! from the primary. Everywhere else the slot's file is copied from the primary while the standby is down, which reads slots only when
 //! it starts, and the slot is advanced from then on.
 //!
-//! A logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
+//! A listed logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
 //! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
 //! standby, clone and backup. That record follows the creation, so an *intent* precedes it: `matriarch_slot_<name>.<timeline>`. The primary
 //! of that timeline may repeat the creation; for any other, the slot may have had a consumer.
@@ -15,9 +16,9 @@ use crate::server::title::Kind;
 use crate::sql::connections::query;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
-use crate::sql::values::{self, text};
-use crate::{Postgres, PostgresError, Slots, files};
-use matriarch_core::cluster::{Endpoint, Lsn};
+use crate::sql::values::{self, optional_text, text};
+use crate::{Postgres, PostgresError, SlotListing, SlotNote, SlotPlace, Slots, files};
+use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -27,6 +28,9 @@ use tokio_postgres::Row;
 
 /// The mark of a complete slot.
 const COMPLETE: &str = "matriarch.complete";
+
+/// The file of a [`SlotNote`]; [`LIST`] reads it.
+const NOTE: &str = "matriarch.note";
 
 /// Prefix of the replication origin that records that a logical slot has existed.
 const ORIGIN: &str = "matriarch_slot_";
@@ -38,20 +42,32 @@ const FLUSH_POLL: Duration = Duration::from_millis(20);
 const SHOW: &str = "list the replication slots";
 const KEEP_RECORD: &str = "update the record of logical replication slots";
 
-/// Reads the slots named in `$1` for [`place`]. Older versions lack some of the columns.
-const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
-         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
-         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
-         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase')
-         FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
+/// Reads a [`SlotListing`]: one row for each slot, or one without a slot. Older versions lack some of the columns.
+const LIST: &str = r#"SELECT server.*, slot_name::text AS name, database::text, plugin::text, temporary, active,
+         CASE slot_type WHEN 'logical' THEN coalesce(wal_status, 'lost') ELSE wal_status END IS NOT DISTINCT FROM 'lost' AS is_invalid,
+         restart_lsn::text, confirmed_flush_lsn::text, catalog_xmin::text,
+         whole @> '{"failover": true}' AS fails_over, whole @> '{"synced": true}' AS is_synced,
+         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE AS is_ahead,
+         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase') AS definition,
+         pg_catalog.encode(pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/matriarch.note', 0, 32, true), 'escape') AS note
+         FROM (SELECT CASE WHEN NOT standby THEN pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8) END AS timeline,
+             CASE WHEN standby THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END::text AS wal_position,
+             pg_catalog.current_setting('max_replication_slots')::int AS slot_limit,
+             pg_catalog.current_setting('synchronized_standby_slots', true) AS standby_slots,
+             CASE WHEN pg_catalog.current_setting('pg_failover_slots.version', true) IS NULL THEN NULL
+               WHEN pg_catalog.current_setting('pg_failover_slots.standby_slots_min_confirmed', true) <> '-1' THEN ''
+               ELSE pg_catalog.current_setting('pg_failover_slots.standby_slot_names', true) END AS extension_slots
+           FROM pg_catalog.pg_is_in_recovery() AS standby) AS server
+         LEFT JOIN (pg_catalog.pg_replication_slots AS slot CROSS JOIN pg_catalog.to_jsonb(slot) AS whole) ON true"#;
+
+/// How often a slot that must not be used is taken from its consumer.
+const DROP_ATTEMPTS: u32 = 100;
 
 /// The state of a permanent logical slot on the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogicalSlotState {
     /// It can be decoded from.
     Usable,
-    /// It can be decoded from, but lacks the property `failover` of PostgreSQL 17, so its consumer does not wait for standbys.
-    Unsynchronized,
     /// Its creation is still waiting for running transactions.
     Unfinished,
     /// It lacks WAL or catalog rows that it needs.
@@ -59,30 +75,6 @@ pub enum LogicalSlotState {
     /// It has existed, and this server does not have it.
     Lost,
 }
-
-/// Where a slot stands.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotPlace {
-    /// Whether PostgreSQL synchronizes it to standbys.
-    pub fails_over: bool,
-    /// Whether it is a copy that PostgreSQL has made: only PostgreSQL can advance that on a standby.
-    pub is_synced: bool,
-    /// Whether it has lost WAL or catalog rows that it needs.
-    pub is_invalid: bool,
-    /// On a standby: whether it stands beyond what was replayed. After a promotion it would pass over commits.
-    pub is_ahead: bool,
-    /// Database, plugin and `two_phase` of a logical slot, for comparison only.
-    pub definition: String,
-    /// The oldest WAL that it keeps.
-    pub restart: Option<Lsn>,
-    /// What the consumer of a logical slot has confirmed.
-    pub confirmed: Option<Lsn>,
-    /// The oldest transaction whose catalog rows it keeps.
-    pub catalog_xmin: Option<u32>,
-}
-
-/// The slots of a server by name, of those that were asked for.
-pub type SlotPlaces = BTreeMap<String, SlotPlace>;
 
 impl Slots {
     /// Creates a logical slot on the primary unless it exists or has existed. `synchronized`: standbys copy it by themselves.
@@ -103,10 +95,9 @@ impl Slots {
         let records = values::texts(KEEP_RECORD, &records)?;
         let has_existed = records.contains(&origin);
         let mut oldest_xid = None;
-        let state = match self.places(&[name.to_owned()]).await?.get(name) {
+        let state = match self.list().await?.slots.get(name) {
             Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
             Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
-            Some(slot) if synchronized && !slot.fails_over => LogicalSlotState::Unsynchronized,
             Some(_) => LogicalSlotState::Usable,
             None if has_existed => LogicalSlotState::Lost,
             None => {
@@ -240,13 +231,6 @@ impl Slots {
         Ok(values::column(what, &rows)?.pop())
     }
 
-    /// The logical slots that have lost WAL or catalog rows that they need.
-    pub async fn invalidated(&self) -> Result<Vec<String>, PostgresError> {
-        const LOST: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND wal_status = 'lost'";
-        let rows = self.connections.rows(SHOW, LOST, &[]).await?;
-        values::texts(SHOW, &rows)
-    }
-
     /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
     pub async fn log_standby_snapshot(&self) -> Result<(), PostgresError> {
         const LOG: &str = "SELECT pg_catalog.pg_log_standby_snapshot()";
@@ -254,13 +238,31 @@ impl Slots {
         self.connections.rows(what, LOG, &[]).await.map(drop)
     }
 
-    /// Where these slots of the local server stand.
-    pub async fn places(&self, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-        values::each(
-            SHOW,
-            &self.connections.rows(SHOW, PLACES, &[&names]).await?,
-            place,
-        )
+    /// The slots of the local server.
+    pub async fn list(&self) -> Result<SlotListing, PostgresError> {
+        listing(&self.connections.rows(SHOW, LIST, &[]).await?).map_err(refused(SHOW))
+    }
+
+    /// Creates a physical slot that retains no WAL until it is used.
+    pub async fn create_unreserved(&self, name: &str) -> Result<(), PostgresError> {
+        const CREATE: &str = "SELECT pg_catalog.pg_create_physical_replication_slot($1::text::name)";
+        let what = "create a replication slot";
+        self.connections.rows(what, CREATE, &[&name]).await.map(drop)
+    }
+
+    /// Drops a slot, and terminates the session that uses it. An absent one is no error.
+    pub async fn drop_forcibly(&self, name: &str) -> Result<(), PostgresError> {
+        const END: &str = "SELECT pg_catalog.pg_terminate_backend(active_pid) FROM pg_catalog.pg_replication_slots \
+             WHERE slot_name = $1::text::name AND active";
+        let names = [name.to_owned()];
+        for _ in 1..DROP_ATTEMPTS {
+            let what = "terminate a replication connection";
+            if self.connections.rows(what, END, &[&name]).await?.is_empty() {
+                break;
+            }
+            tokio::time::sleep(FLUSH_POLL).await;
+        }
+        self.drop_permanent(&names).await
     }
 
     /// Advances a logical slot on a standby, which connects to the slot's database for that.
@@ -276,7 +278,7 @@ impl Slots {
         Ok(())
     }
 
-    /// Drops slots that are permanent no longer. An absent one is no error.
+    /// Drops slots. An absent one is no error.
     ///
     /// # Errors
     /// One of them is in use.
@@ -286,7 +288,7 @@ impl Slots {
         if names.is_empty() {
             return Ok(());
         }
-        let what = "drop a replication slot that was removed from `slots`";
+        let what = "drop a replication slot";
         self.connections.rows(what, DROP, &[&names]).await.map(drop)
     }
 
@@ -297,37 +299,6 @@ impl Slots {
         let rows = self.connections.rows(SHOW, SYNCED, &[]).await?;
         let mut found: Vec<_> = values::each(SHOW, &rows, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
         Ok(found.pop().unwrap_or_default())
-    }
-
-    /// Drops logical slots that a standby has kept from its time as primary, except those that `keeps` names: they would keep WAL for
-    /// ever. Up to version 15 a standby can have no others; later only those are meant that stand before `end`, where that time ended,
-    /// and those with `failover`, which only a primary can create.
-    pub async fn drop_left(
-        &self,
-        end: Option<Lsn>,
-        keeps: impl Fn(&str, &str, &str) -> bool,
-    ) -> Result<(), PostgresError> {
-        // Only version 17 and newer have `synced`.
-        const LEFT: &str = "SELECT slot_name::text, coalesce(database::text, ''), plugin::text \
-             FROM pg_catalog.pg_replication_slots AS slot \
-             WHERE slot_type = 'logical' AND NOT active AND pg_catalog.pg_is_in_recovery() \
-               AND NOT coalesce((pg_catalog.to_jsonb(slot)->>'synced')::bool, false) \
-               AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn OR pg_catalog.to_jsonb(slot)->>'failover' = 'true')";
-        let end = end.map(|end| end.to_string());
-        let rows = self.connections.rows(SHOW, LEFT, &[&end]).await?;
-        let mut slots: Vec<_> = values::each(SHOW, &rows, |row| {
-            Ok([text(row, 0)?, text(row, 1)?, text(row, 2)?])
-        })?;
-        slots.retain(|[name, database, plugin]| !keeps(name, database, plugin));
-        let left: Vec<String> = slots.into_iter().map(|[name, ..]| name).collect();
-        if !left.is_empty() {
-            tracing::warn!(
-                "dropping logical replication slots {}, left over from when this standby was primary. \
-                 Hint: to keep a slot, list it in slots or ignore_slots",
-                left.join(", ")
-            );
-        }
-        self.drop_permanent(&left).await
     }
 
     /// Has this standby synchronize its slots now; left alone it rests for up to 30 s, in which a new slot would not survive a failover.
@@ -358,19 +329,19 @@ impl Slots {
 }
 
 impl Postgres {
-    /// Where these slots of the primary at this address stand.
-    pub async fn places_on(&self, primary: &Endpoint, names: &[String]) -> Result<SlotPlaces, PostgresError> {
+    /// The slots of the member's server at this address.
+    pub async fn slots_of(&self, primary: &Endpoint) -> Result<SlotListing, PostgresError> {
         let connecting = connect_to_member(self.setup(), primary);
         let what = "list the replication slots of the primary";
-        let rows = query(connecting, STATEMENT_TIMEOUT, what, PLACES, &[&names]).await?;
-        values::each(what, &rows, place)
+        listing(&query(connecting, STATEMENT_TIMEOUT, what, LIST, &[]).await?).map_err(refused(what))
     }
 
-    /// The files of these logical slots of the primary at this address.
+    /// The files of these logical slots of the primary at this address. `is_synced`: PostgreSQL is to take them for its own copies.
     pub async fn slot_files_of(
         &self,
         primary: &Endpoint,
         names: &[String],
+        is_synced: bool,
     ) -> Result<BTreeMap<String, Vec<u8>>, PostgresError> {
         const READ: &str = "SELECT slot_name::text, pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/state') \
              FROM pg_catalog.pg_replication_slots WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'logical' \
@@ -379,7 +350,7 @@ impl Postgres {
         let what = "read the replication slot state files of the primary";
         let rows = query(connecting, STATEMENT_TIMEOUT, what, READ, &[&names]).await?;
         values::each(what, &rows, |row| {
-            Ok((row.try_get(0)?, without_synced(row.try_get(1)?)))
+            Ok((row.try_get(0)?, with_synced(row.try_get(1)?, is_synced)))
         })
     }
 }
@@ -394,6 +365,7 @@ impl SlotFiles {
         self.remove(name)?;
         files::make_private_dir(&unfinished, self.0.owner())?;
         files::create(&unfinished.join("state"), state, self.0.owner())?;
+        files::create(&unfinished.join(NOTE), SlotNote::NEW.to_string(), self.0.owner())?;
         files::sync_dir(&unfinished)?;
         files::rename(&unfinished, &dir)
     }
@@ -423,13 +395,54 @@ impl SlotFiles {
         files::sync_dir(&dir)
     }
 
+    /// Replaces the note of a slot, unless the slot is gone.
+    pub fn note(&self, name: &str, note: Option<SlotNote>) -> Result<(), PostgresError> {
+        let (dir, _) = self.dirs(name);
+        if self.is_absent(name) {
+            return Ok(());
+        }
+        if let Some(note) = note {
+            let unfinished = dir.join(format!("{NOTE}.tmp"));
+            files::remove_file(&unfinished)?;
+            files::create(&unfinished, note.to_string(), self.0.owner())?;
+            files::rename(&unfinished, &dir.join(NOTE))
+        } else {
+            files::remove_file(&dir.join(NOTE))
+        }
+    }
+
+    /// The notes of the logical slots that have one; the server may be down.
+    pub fn logical_notes(&self) -> Result<BTreeMap<String, SlotNote>, PostgresError> {
+        // The position of the database's OID in `ReplicationSlotOnDisk`; that of a physical slot is zero.
+        const DATABASE: std::ops::Range<usize> = 80..84;
+        let mut notes = BTreeMap::new();
+        for name in files::names(&self.0.data_dir().join("pg_replslot"))?.unwrap_or_default() {
+            let (dir, _) = self.dirs(&name);
+            if let Some(note) = files::read(&dir.join(NOTE))?.as_deref().and_then(SlotNote::parse)
+                && let Some(state) = files::read_bytes(&dir.join("state"))?
+                && state.get(DATABASE) != Some(&[0; 4])
+            {
+                notes.insert(name, note);
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Notes that a slot is a copy, unless it has a note.
+    pub fn note_as_copy(&self, name: &str) -> Result<(), PostgresError> {
+        if files::exists(&self.dirs(name).0.join(NOTE)) {
+            return Ok(());
+        }
+        self.note(name, Some(SlotNote::NEW))
+    }
+
     /// Whether a logical slot was complete at the last check.
     pub fn is_marked(&self, name: &str) -> bool {
         matches!(files::try_exists(&self.dirs(name).0.join(COMPLETE)), Ok(true))
     }
 
     /// Whether a slot is known to be absent.
-    pub fn is_absent(&self, name: &str) -> bool {
+    fn is_absent(&self, name: &str) -> bool {
         matches!(files::try_exists(&self.dirs(name).0), Ok(false))
     }
 
@@ -440,9 +453,9 @@ impl SlotFiles {
     }
 }
 
-/// A slot's file without the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in version 5,
+/// A slot's file with this value of the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in version 5,
 /// that of PostgreSQL 17 to 19; older ones have no such flag.
-fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
+fn with_synced(mut state: Vec<u8>, is_synced: bool) -> Vec<u8> {
     const HEAD: usize = 8;
     const SYNCED: usize = 193;
     if let Some(([_, _, _, _, checksum @ ..], covered)) = state.split_first_chunk_mut::<HEAD>()
@@ -450,25 +463,55 @@ fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
         && *checksum == crc32c::crc32c(covered).to_ne_bytes()
         && let Some(synced) = covered.get_mut(SYNCED - HEAD)
     {
-        *synced = 0;
+        *synced = is_synced.into();
         *checksum = crc32c::crc32c(covered).to_ne_bytes();
     }
     state
 }
 
-/// Parses a row of [`PLACES`].
-fn place(row: &Row) -> Result<(String, SlotPlace), tokio_postgres::Error> {
-    let lsn = |text: Option<&str>| text.and_then(|text| text.parse().ok());
-    let xmin: Option<&str> = row.try_get(4)?;
-    let place = SlotPlace {
-        fails_over: row.try_get(5)?,
-        is_synced: row.try_get(6)?,
-        is_invalid: row.try_get(1)?,
-        is_ahead: row.try_get(7)?,
-        definition: text(row, 8)?,
-        restart: lsn(row.try_get(2)?),
-        confirmed: lsn(row.try_get(3)?),
-        catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),
+/// Parses the rows of [`LIST`].
+fn listing(rows: &[Row]) -> Result<SlotListing, tokio_postgres::Error> {
+    let Some(first) = rows.first() else {
+        return Ok(SlotListing::default());
     };
-    Ok((row.try_get(0)?, place))
+    let timeline = optional_text(first, "timeline")?;
+    let mut listing = SlotListing {
+        slots: BTreeMap::new(),
+        timeline: timeline
+            .and_then(|hex| u32::from_str_radix(&hex, 16).ok())
+            .map(Timeline),
+        position: parsed(first, "wal_position")?.unwrap_or_default(),
+        limit: usize::try_from(first.try_get::<_, i32>("slot_limit")?).unwrap_or(0),
+        standby_slots: optional_text(first, "standby_slots")?,
+        extension_slots: optional_text(first, "extension_slots")?,
+    };
+    for row in rows {
+        if let Some(name) = optional_text(row, "name")? {
+            listing.slots.insert(name, place(row)?);
+        }
+    }
+    Ok(listing)
+}
+
+fn place(row: &Row) -> Result<SlotPlace, tokio_postgres::Error> {
+    // A standby may have a slot before it has replayed the creation of its database.
+    let database = optional_text(row, "database")?.unwrap_or_default();
+    Ok(SlotPlace {
+        logical: optional_text(row, "plugin")?.map(|plugin| (database, plugin)),
+        is_temporary: row.try_get("temporary")?,
+        is_active: row.try_get("active")?,
+        fails_over: row.try_get("fails_over")?,
+        is_synced: row.try_get("is_synced")?,
+        is_invalid: row.try_get("is_invalid")?,
+        is_ahead: row.try_get("is_ahead")?,
+        definition: text(row, "definition")?,
+        restart: parsed(row, "restart_lsn")?,
+        confirmed: parsed(row, "confirmed_flush_lsn")?,
+        catalog_xmin: parsed(row, "catalog_xmin")?,
+        note: optional_text(row, "note")?.as_deref().and_then(SlotNote::parse),
+    })
+}
+
+fn parsed<T: std::str::FromStr>(row: &Row, column: &str) -> Result<Option<T>, tokio_postgres::Error> {
+    Ok(optional_text(row, column)?.and_then(|text| text.parse().ok()))
 }

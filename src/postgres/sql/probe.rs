@@ -45,6 +45,8 @@ SELECT s.standby,
       'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
       'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
     FROM pg_catalog.pg_get_replication_slots() l WHERE slot_type = 'logical') AS logical_slots,
+  ARRAY(SELECT slot_name::text FROM pg_catalog.pg_get_replication_slots()
+    WHERE slot_type = 'physical' AND NOT temporary AND wal_status IS DISTINCT FROM 'lost') AS physical_slots,
   coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
@@ -123,6 +125,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         logical_slots: slots
             .and_then(|text| serde_json::from_str(&text).ok())
             .unwrap_or_default(),
+        physical_slots: row.try_get("physical_slots")?,
         restores: row.try_get("restores")?,
         latest_end: lsn("latest_end")?,
         sender_host: optional_text(row, "sender_host")?,

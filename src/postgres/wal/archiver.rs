@@ -478,7 +478,8 @@ impl Postgres {
         }
     }
 
-    fn free_wal_bytes(&self) -> Result<u64, PostgresError> {
+    /// The free space on the volume of the WAL; blocking.
+    pub fn free_wal_bytes(&self) -> Result<u64, PostgresError> {
         let dir = self.wal().dir();
         let stat = nix::sys::statvfs::statvfs(&dir);
         let stat =

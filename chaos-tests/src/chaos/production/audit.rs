@@ -92,6 +92,12 @@ impl Acknowledged {
         self.0.entry(database).or_default().insert(key);
     }
 
+    /// Whether it includes this row of the application.
+    pub fn has_row(&self, row: &application::Row) -> bool {
+        let key = format!("row {}:{}", row.writer, row.sent);
+        self.0.get(row.database).is_some_and(|keys| keys.contains(&key))
+    }
+
     /// Removes the writes that this server does not have: in asynchronous mode a failover may lose some.
     pub async fn retain_those_on(&mut self, server: &Server) -> Result<(), Error> {
         for (database, keys) in &mut self.0 {

@@ -154,10 +154,9 @@ impl Production {
         subscriber.err().into_iter().chain(site.err()).collect()
     }
 
-    /// Whether the subscriber has lost its slot, and is worth rebuilding before the end of the run: before PostgreSQL 17 its audit
-    /// proves nothing.
+    /// Whether the subscriber has lost its slot, and is worth rebuilding before the end of the run.
     pub async fn has_refused_subscriber(&self, cluster: &TestCluster) -> bool {
-        crate::plain::major() >= 17 && !is_upgraded(cluster) && subscriber::seems_refused(&self.members).await
+        !is_upgraded(cluster) && subscriber::seems_refused(&self.members).await
     }
 
     /// Index of the only member that is not in recovery, according to PostgreSQL.

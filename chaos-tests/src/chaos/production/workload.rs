@@ -1,14 +1,13 @@
 //! The production profile's share of a run: the application and the operator, and afterwards the verdict on them and on the audit.
 
-use super::application::{self, Application, Disturbance};
-use super::audit::{self, Acknowledged, Finding, Part};
+use super::application::{self, Application, Disturbance, Row};
+use super::audit::{self, Acknowledged, Finding};
 use super::operator::{Action, Executed, Operator};
 use super::{Error, Production};
 use crate::chaos::history::History;
 use crate::chaos::run::Plan;
 use crate::chaos::verdict::{Mode, UndoneFault, Verdict};
 use crate::cluster::TestCluster;
-use crate::plain;
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
@@ -130,38 +129,29 @@ impl Finished {
             verdict.count("rebuilds of the second site", site.rebuilds);
             verdict.add_violations("a daemon of the second site exited", &site.exits);
         }
-        let findings = match self.audit(production, history, mode, verdict).await {
-            Ok(findings) => findings,
+        let (findings, acknowledged) = match self.audit(production, history, mode, verdict).await {
+            Ok(audited) => audited,
             Err(error) => {
                 return verdict
                     .violations
                     .push(format!("could not run the audit: {error}"));
             }
         };
-        // Only from PostgreSQL 17 on, and only in a synchronous mode, is a subscriber kept behind the standbys.
-        let may_skip_rows = (mode == Mode::Async || plain::major() < 17) && !super::is_upgraded(cluster);
-        let subscriber = &production.subscriber;
-        let skipped = subscriber.skipped_before_rebuilds(&self.application.acknowledged);
-        let skipped = skipped.into_iter().map(|message| Finding {
-            part: Part::Subscriber,
-            message,
-        });
-        for Finding { part, message } in findings.into_iter().chain(skipped) {
-            if part == Part::Subscriber && may_skip_rows {
-                verdict.known_limits.push(format!("audit: {message}"));
-            } else {
-                verdict.violations.push(format!("audit: {message}"));
-            }
-        }
+        let skipped = production.subscriber.skipped_before_rebuilds(&acknowledged);
+        let messages = findings.into_iter().map(|finding| finding.message).chain(skipped);
+        verdict
+            .violations
+            .extend(messages.map(|message| format!("audit: {message}")));
     }
 
+    /// Returns the findings, and the rows that no copy may lack.
     async fn audit(
         &self,
         production: &Production,
         history: &History,
         mode: Mode,
         verdict: &mut Verdict,
-    ) -> Result<Vec<Finding>, Error> {
+    ) -> Result<(Vec<Finding>, Vec<Row>), Error> {
         let mut expected = Acknowledged::of(history, &self.application);
         if mode == Mode::Async {
             expected
@@ -169,6 +159,8 @@ impl Finished {
                 .await?;
         }
         verdict.count("writes audited in every copy", expected.count());
-        audit::run(production, expected, WAIT_LIMIT).await
+        let mut rows = self.application.acknowledged.clone();
+        rows.retain(|row| expected.has_row(row));
+        Ok((audit::run(production, expected, WAIT_LIMIT).await?, rows))
     }
 }

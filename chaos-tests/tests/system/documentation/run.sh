@@ -40,7 +40,6 @@ block 'tutorial.md|1. Install the package|1' >/dev/null # the binary is given
 block 'tutorial.md|1. Install the package|2' >/dev/null # the binary is given
 block 'tutorial.md|2. Create the cluster|1' >/dev/null  # run with more options, from the installation guide
 block 'how-to/install.md|1. Install the binary|1' >/dev/null # the binary is given
-block 'runbook.md|A logical slot was created without the failover option|1' >/dev/null # has placeholders; needs PostgreSQL 17
 
 for machine in $N1 $N2 $N3; do install_matriarch $machine; done
 run_init 'how-to/install.md|3. Generate node files, certificates and passwords|1'
