@@ -26,7 +26,7 @@ pub struct Options {
     pub takes_backups: bool,
     /// Only the witness votes: the others have no `self_addr`.
     pub only_witness_votes: bool,
-    /// `synchronous_mode`, where the file names one.
+    /// `synchronous_mode`; `None` is written as `off`. Strict mode is off unless `dcs` sets it.
     pub synchronous_mode: Option<&'static str>,
     /// Puts each node's data on a separate disk of this many MiB; needs root.
     pub disk_mib: Option<u64>,
@@ -207,10 +207,19 @@ impl NodeFileInputs<'_> {
         let trusted = self.options.trusted.map_or_else(String::new, |address| {
             format!("  - host all all {address} trust\n")
         });
-        let mut mode = self.options.synchronous_mode.map_or_else(String::new, |mode| {
-            // Quoted: YAML reads a bare `on` as a boolean.
-            format!("    synchronous_mode: '{mode}'\n")
-        });
+        // Quoted: YAML reads a bare `on` as a boolean.
+        let mut mode = format!(
+            "    synchronous_mode: '{}'\n",
+            self.options.synchronous_mode.unwrap_or("off")
+        );
+        if !self
+            .options
+            .dcs
+            .iter()
+            .any(|line| line.starts_with("synchronous_mode_strict:"))
+        {
+            mode += "    synchronous_mode_strict: false\n";
+        }
         for line in &self.options.dcs {
             let _ = writeln!(mode, "    {line}");
         }

@@ -258,7 +258,7 @@ async fn strict_mode_does_not_rely_on_a_delayed_standby() {
         cluster
             .get_latest(late, "/config")
             .await
-            .contains("synchronous_mode_strict")
+            .contains(r#""synchronous_mode_strict": true"#)
     };
     cluster.until("strict mode", RETURN_S, is_strict).await;
     let output = reload(&delayed).await;
