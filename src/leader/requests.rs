@@ -224,6 +224,7 @@ impl ClusterRequests {
                 rule: rule.to_owned(),
                 reason,
                 write_pauses: Vec::new(),
+                had_weak_commits: false,
                 at_ms: clock::wall_ms(),
                 act: *act,
             };

@@ -341,6 +341,7 @@ fn initial_state(world: &World, config: &str) -> State {
             rule: "long-ago".to_owned(),
             reason: String::new(),
             write_pauses: Vec::new(),
+            had_weak_commits: false,
             at_ms: 0,
             act,
         };

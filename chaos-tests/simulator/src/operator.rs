@@ -64,6 +64,7 @@ pub fn propose(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State
         rule: rule.to_owned(),
         reason: String::new(),
         write_pauses: Vec::new(),
+        had_weak_commits: false,
         at_ms: 0,
         act,
     };

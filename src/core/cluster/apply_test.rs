@@ -26,6 +26,7 @@ fn command(act: Act, expected: Option<Revision>) -> Command {
         rule: "test".to_owned(),
         reason: String::new(),
         write_pauses: Vec::new(),
+        had_weak_commits: false,
         at_ms: 0,
         act,
     }
@@ -517,5 +518,11 @@ fn the_record_of_an_unplanned_restart_depends_on_synchronous_commit() {
         history::record(&state, &mut next, &command(restart("a", 1), None));
         let change = next.events[0].change.as_ref().unwrap();
         assert_eq!(change.may_lose_commits, may_lose, "{config}");
+        let weak = Command {
+            had_weak_commits: true,
+            ..command(restart("a", 1), None)
+        };
+        history::record(&state, &mut next, &weak);
+        assert!(next.events[1].change.as_ref().unwrap().may_lose_commits);
     }
 }

@@ -39,6 +39,9 @@ pub struct Command {
     /// are not worth a command of their own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_pauses: Vec<(Epoch, u64)>,
+    /// Whether the primary, when it was last measured, could acknowledge commits that its standbys or its disk lacked; for people.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_weak_commits: bool,
     /// The change.
     pub act: Act,
 }

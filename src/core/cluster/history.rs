@@ -209,6 +209,8 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
     let commits = synchronous_commit(&old.config);
     let may_lose_commits = match origin {
         _ if new.last_restore().is_some_and(|last| last.epoch == new.epoch) => true,
+        _ if !is_planned && command.had_weak_commits => true,
+        _ if is_procedure && old.upgrade().is_some_and(|it| !it.accepted_tables.is_empty()) => true,
         // Without a token, the end of the other cluster's WAL is unknown.
         _ if old.primacy.is_standby() => old.inherited_wal.is_none(),
         Origin::Restart => !is_planned && matches!(commits.as_str(), "off" | "false" | "no" | "0"),

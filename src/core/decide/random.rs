@@ -196,6 +196,7 @@ pub(crate) fn apply_act(scenario: &mut Scenario, rule: &str, act: crate::cluster
         rule: rule.to_owned(),
         reason: String::new(),
         write_pauses: Vec::new(),
+        had_weak_commits: false,
         at_ms: 0,
         act,
     };

@@ -55,6 +55,7 @@ fn agree(state: &mut State, act: Act) {
         rule: String::new(),
         reason: String::new(),
         write_pauses: Vec::new(),
+        had_weak_commits: false,
         at_ms: 0,
         act,
     };

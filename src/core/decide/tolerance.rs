@@ -88,6 +88,7 @@ pub fn outage_without(
                 rule: String::new(),
                 reason,
                 write_pauses: Vec::new(),
+                had_weak_commits: false,
                 at_ms: 0,
                 act,
             },

@@ -183,6 +183,7 @@ impl Core {
                     rule: evaluation.rule.to_owned(),
                     reason,
                     write_pauses: evaluation.write_pauses.clone(),
+                    had_weak_commits: evaluation.had_weak_commits,
                     at_ms: observation.wall_ms,
                     act,
                 })));
@@ -382,6 +383,7 @@ mod tests {
             changes_in_ms: None,
             leader_costs: Default::default(),
             write_pauses: Vec::new(),
+            had_weak_commits: false,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::cluster::{
     Act, AgedReport, Epoch, EpochClaim, LeaderStatus, LeaseGrant, MemberInfo, MemberName, Moment, Report,
-    Revision, Settings, State, Vote,
+    Revision, Settings, State, UncoveredSessions, Vote,
 };
 use crate::decide::rules::{self, Verdict};
 use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, leads, streams};
@@ -61,6 +61,8 @@ struct Inner {
     withheld: Option<Epoch>,
     /// The epoch whose holder was [overruled](View::is_overruled) at the last evaluation.
     overruled: Option<Epoch>,
+    /// See [`crate::cluster::Command::had_weak_commits`]. The reports of a primary that has crashed no longer show it.
+    had_weak_commits: bool,
     standing: LeaderStatus,
 }
 
@@ -72,6 +74,15 @@ fn supported_by_all(state: &State, verdict: Verdict) -> Verdict {
         return Verdict::Wait(why.message);
     }
     verdict
+}
+
+/// Whether a server has settings or sessions with which an acknowledged commit can be lost; `None` if it is not measured now.
+fn has_weak_commits(report: &Report) -> Option<bool> {
+    let all = report.monitoring.measurements.as_ref()?;
+    let server = all.server.as_ref()?;
+    let is_uncovered = |it: &UncoveredSessions| it.count > 0 || !it.overrides.is_empty();
+    let lacks_hold = all.hold_error.is_some() || all.uncovered.as_ref().is_some_and(is_uncovered);
+    Some(lacks_hold || !server.weak_commits.is_empty() || !server.unsafe_writes.is_empty())
 }
 
 impl Inner {
@@ -235,6 +246,8 @@ pub struct Evaluation {
     pub leader_costs: BTreeMap<u64, u64>,
     /// See [`crate::cluster::Command::write_pauses`].
     pub write_pauses: Vec<(Epoch, u64)>,
+    /// See [`crate::cluster::Command::had_weak_commits`].
+    pub had_weak_commits: bool,
 }
 
 impl MemberReports {
@@ -364,6 +377,11 @@ impl MemberReports {
         };
         let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
         inner.note_streams(&report, state, settings, now);
+        if state.primacy.holder() == Some(&name)
+            && let Some(has_weak_commits) = has_weak_commits(&report)
+        {
+            inner.had_weak_commits = has_weak_commits;
+        }
         inner.reports.insert(
             name,
             ReceivedReport {
@@ -571,6 +589,7 @@ impl MemberReports {
             .filter_map(|received| received.report.monitoring.write_pause);
         Some(Evaluation {
             write_pauses: measured.filter(is_missing).collect(),
+            had_weak_commits: inner.had_weak_commits,
             rule,
             verdict,
             vote,

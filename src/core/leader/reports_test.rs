@@ -97,6 +97,7 @@ impl TestLeader {
             rule: evaluation.rule.to_owned(),
             reason,
             write_pauses: Vec::new(),
+            had_weak_commits: false,
             at_ms: 0,
             act,
         };
