@@ -358,10 +358,12 @@ bootstrap:
     #isolated: true
     # Whether the primary keeps running while it cannot reach any Raft voter, provided that every other member with data confirms that it will not be promoted. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.
     failsafe_mode: false
-    # Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys.
-    synchronous_mode: off
-    # Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone.
-    synchronous_mode_strict: false
+    # Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys. If the key is not set here, a new cluster stores quorum, and an adoption waits until it is set. A cluster that has none stored is asynchronous.
+    #synchronous_mode: quorum
+    # Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone. If the key is not set here, a new or adopted cluster stores true if three or more nodes can acknowledge commits. A cluster that has none stored is not strict.
+    #synchronous_mode_strict: true
+    # Whether synchronous_mode_strict has no effect until a synchronous standby has caught up; the key is then removed. An adoption and the option --suspend-strict set it.
+    #synchronous_mode_strict_suspended: true
     # Which standbys acknowledge commits. any: sites are ignored; prefer_remote: a standby at another site than the primary's, or a local one while there is none; remote_only: the same, but with synchronous_mode_strict commits block while there is none.
     synchronous_cross_site: any
     # Site whose standbys are promoted first among those with the most WAL. Default: the site of the last primary.

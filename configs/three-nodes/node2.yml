@@ -29,7 +29,8 @@ restapi:
 bootstrap:
   dcs:
     ttl: 2                      # duration of the primary's lease in seconds; determines the failover time
-    synchronous_mode: quorum    # commits wait for one standby, so a failover loses no acknowledged commit
+    synchronous_mode: quorum    # commits wait for one standby, so a failover loses none of them
+    synchronous_mode_strict: true    # they also wait while there is no standby
     postgresql:
       use_pg_rewind: true
       use_slots: true

@@ -115,7 +115,7 @@ pub(crate) fn state() -> State {
             at_ms: 1_795_228_870_000,
             change: None,
         }],
-        config: r#"{"ttl":20,"loop_wait":2,"postgresql":{"parameters":{"max_connections":100}}}"#.into(),
+        config: r#"{"ttl":20,"loop_wait":2,"synchronous_mode":false,"postgresql":{"parameters":{"max_connections":100}}}"#.into(),
         ttl_ms: 2_000,
         wait_ttl_ms: 2_000,
         ..State::default()
@@ -141,6 +141,7 @@ pub(crate) fn make_synchronous(facts: &mut Facts, mode: SyncMode) {
     let copy = |node: usize| Incarnation(node as u64 + 100);
     Arc::make_mut(&mut facts.settings).synchronous_mode = mode;
     let state = Arc::make_mut(&mut facts.state);
+    state.config = r#"{"synchronous_mode":true,"synchronous_mode_strict":false}"#.into();
     for (node, member) in state.members.values_mut().enumerate() {
         member.info.incarnation = Some(copy(node));
     }

@@ -184,7 +184,10 @@ fn inspect(world: &mut World, n: usize) {
     } else {
         DataDir::Absent
     };
-    let saved = world.saved_config.clone();
+    let saved = world
+        .saved_config
+        .clone()
+        .map(matriarch_core::node::FirstConfig::Own);
     daemon::finish(world, n, Slot::Main, OperationResult::Inspected(found, saved));
 }
 

@@ -136,6 +136,11 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         Some(ms) => options.at_sites(&["a", "a", "b", "b", "w"], ms),
         None => options,
     };
+    // As with the files of `init`. The bare profile's two data sites are `remote_only`, which would block without either.
+    let options = match arguments.round_trip {
+        None if mode.setting().is_some() => options.with("synchronous_mode_strict: true"),
+        _ => options,
+    };
     // This moves the thread into the clients' network namespace, which its runtime inherits.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
     let mut testbed = Testbed::enter(profile, options, &wanted)?;

@@ -38,6 +38,7 @@ mod interrupted_copies;
 mod latent;
 mod locked_out;
 mod members;
+mod modes;
 mod operator;
 mod pause;
 mod pgbouncer;

@@ -432,7 +432,7 @@ async fn init_and_check_cover_pgbouncer_on_every_node_with_data() {
     let from = format!("--from {}", file.display());
     for (options, command, count) in [
         (
-            "a=10.0.0.1 b=10.0.0.2 w=10.0.0.3 --witness w --pgbouncer --clients 10.1.2.3/16 --vip 10.0.0.9/24 --bin-dir /none",
+            "a=10.0.0.1 b=10.0.0.2 w=10.0.0.3 --witness w --strict no --pgbouncer --clients 10.1.2.3/16 --vip 10.0.0.9/24 --bin-dir /none",
             "restart pgbouncer",
             2,
         ),

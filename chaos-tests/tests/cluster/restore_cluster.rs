@@ -362,7 +362,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
             single.get_latest(0, "/config").await.contains("backup_suspended")
         })
         .await;
-    single.configure(0, r#"{"synchronous_mode_strict": false}"#).await;
+    // The lost cluster was strict, which a single node suspends.
     single.await_primary(STARTUP_S, |_| true).await;
     run(&single, 0, 0, &["backup", "resume", "--force"]).await;
     let has_backup = async || {

@@ -8,6 +8,8 @@ use std::time::Duration;
 /// Longer than a failover by an expired lease. An action that must not happen is awaited for this long.
 const QUIET: Duration = Duration::from_secs(6);
 
+const SUSPEND: &str = "edit-config -s synchronous_mode_strict_suspended=true";
+
 async fn assert_no_promotion(cluster: &TestCluster, standbys: &[usize]) {
     tokio::time::sleep(QUIET).await;
     for standby in standbys {
@@ -97,12 +99,21 @@ async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
     clients.await_writes(&cluster).await;
     cluster.nodes[old].start();
 
-    // Without any standby, the primary acknowledges commits alone.
+    // Without any standby, nothing is acknowledged until an operator suspends strict mode.
     let old = await_redundancy(&cluster).await;
     cluster.sql("ALTER ROLE replicator NOLOGIN").await;
+    for standby in cluster.others(old) {
+        cluster.await_streaming(standby, WAIT_S).await;
+    }
     cluster
         .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
         .await;
+    let is_blocked = async || cluster.nodes[old].try_command("status").await.1.contains(SUSPEND);
+    cluster.until("status names the remedy", WAIT_S, is_blocked).await;
+    let blocked = boot_ns();
+    tokio::time::sleep(QUIET / 3).await;
+    assert_eq!(clients.writer.acked_since(blocked), 0);
+    cluster.nodes[old].command(&format!("{SUSPEND} --force")).await;
     clients.await_writes(&cluster).await;
     cluster.nodes[old].kill_all();
     assert_no_promotion(&cluster, &cluster.others(old)).await;
@@ -111,6 +122,10 @@ async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
         .sql("SET synchronous_commit = local; ALTER ROLE replicator LOGIN")
         .await;
     audit(&cluster, clients).await;
+    let is_strict = async || !cluster.get_latest(old, "/config").await.contains("suspended");
+    cluster
+        .assert_eventually("the suspension ends", WAIT_S, is_strict)
+        .await;
 }
 
 /// P3: the former primary has WAL that the cluster has abandoned.
@@ -118,10 +133,6 @@ async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
 async fn a_diverged_primary_rejoins_without_its_unreplicated_rows() {
     let mut cluster = start(3, "").await;
     cluster.sql("CREATE TABLE t (n int PRIMARY KEY)").await;
-    // Otherwise the primary would soon acknowledge commits alone, and could not be replaced.
-    cluster.nodes[0]
-        .command("edit-config --force -s synchronous_mode_strict=true")
-        .await;
     let old = await_redundancy(&cluster).await;
     let standbys = cluster.others(old);
     let receivers: Vec<_> = standbys

@@ -126,10 +126,18 @@ async fn a_restore_and_its_rollback_reach_every_member() {
         code != 0 && output.contains("restore"),
         "a second restore: {output}"
     );
-    for (step, rows) in [("cutover", "1"), ("rollback", "1,2")] {
-        node.command(&format!("restore {step} --force")).await;
+    for (step, notice, rows) in [
+        ("cutover --suspend-strict", "will be suspended", "1"),
+        ("rollback", "WRITES WILL WAIT", "1,2"),
+    ] {
+        let output = node.command(&format!("restore {step} --force")).await;
+        assert!(output.contains(notice), "{output}");
         assert_eq!(cluster.sql(ROWS).await, rows, "after the {step}");
         compare_copies(&cluster).await;
+        let is_strict = async || !cluster.get_latest(0, "/config").await.contains("suspended");
+        cluster
+            .assert_eventually("strict mode is in effect", WAIT_S, is_strict)
+            .await;
     }
 }
 

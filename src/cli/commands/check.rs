@@ -12,7 +12,7 @@ use crate::node::ledger::{Ledger, LedgerError};
 use clap::Args;
 use matriarch_core::cluster::Settings;
 use matriarch_core::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
-use matriarch_core::decide::sync;
+use matriarch_core::decide::{sync, sync_defaults};
 use matriarch_postgres::{DataDir, Postgres};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
@@ -207,13 +207,12 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     if let Ok(DataDir::NotOurs(why)) = postgres.data().inspect() {
         findings.errors.push(why);
     }
-    if let Some(why) = config::version_warning(&config.bootstrap.settings, postgres.version().num) {
+    let first = first_config(findings, config, postgres);
+    let settings = &config::settings(&first).unwrap_or_else(|_| config.bootstrap.settings.clone());
+    if let Some(why) = config::version_warning(settings, postgres.version().num) {
         findings.warnings.push(format!("postgresql.bin_dir: {why}"));
     }
     findings.warnings.extend(postgres.postmaster().address_conflict());
-    let saved = postgres.data().saved_configuration().ok().flatten();
-    let saved = saved.and_then(|text| config::settings(&text).ok());
-    let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
     findings.warnings.extend(untuned(config, settings, postgres));
     overridden(findings, config, settings, postgres);
     super::check_tls::server(findings, config, settings, postgres);
@@ -227,6 +226,30 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
     findings
         .errors
         .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
+}
+
+/// The dynamic configuration that this node has saved, or with which it would create or adopt a cluster.
+fn first_config(findings: &mut Findings, config: &Config, postgres: &Postgres) -> String {
+    let dcs = &config.bootstrap.dcs;
+    let data = postgres.data();
+    let text = data
+        .saved_configuration()
+        .ok()
+        .flatten()
+        .unwrap_or_else(|| dcs.clone());
+    if data.has_marker() {
+        return text;
+    }
+    let text = sync_defaults::with_choices(text, dcs);
+    if data.has_control_file() && sync_defaults::lacks(&text, sync_defaults::MODE) {
+        let key = config::SYNCHRONOUS_MODE;
+        findings.errors.push(format!(
+            "{}: {key}: {}",
+            config.path.display(),
+            sync_defaults::CHOICE
+        ));
+    }
+    sync_defaults::with_defaults(text, config.raft.partner_addrs.len() + 1)
 }
 
 fn delay_conflict(config: &Config, settings: &Settings, postgres: &Postgres) -> Option<String> {

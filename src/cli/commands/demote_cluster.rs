@@ -66,7 +66,7 @@ impl DemoteCluster {
         };
         warn_of_gap(&mut cluster, console).await?;
         change.confirm(&cluster, self.force, console)?;
-        change.carry_out(&mut cluster, &body, console).await
+        change.carry_out(&mut cluster, &body, false, console).await
     }
 
     async fn at_next_start(

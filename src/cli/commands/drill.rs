@@ -107,8 +107,13 @@ impl Snapshot {
             .primary
             .as_ref()
             .map(|primary| primary.origin.as_str());
-        // With two data nodes and synchronous_mode_strict, that is the normal state.
-        let is_by_design = |condition: &&Condition| condition.code == Code::NoFailureTolerance;
+        // With two data nodes and synchronous_mode_strict, that is the normal state. A mode that is not set is no fault either.
+        let is_by_design = |condition: &&Condition| {
+            matches!(
+                condition.code,
+                Code::NoFailureTolerance | Code::SynchronousModeUnset
+            )
+        };
         if let Some(condition) = self.health.conditions.iter().find(|it| !is_by_design(it)) {
             Some(format!(
                 "the cluster is not healthy: {}",

@@ -113,6 +113,16 @@ impl Explanation<'_> {
             let holder = here.primary.as_ref().map(|primary| primary.name.as_str());
             let electing = explain_sync::electing(sync, holder.unwrap_or_default(), self.style);
             lines.extend(electing.into_iter().map(|line| ("Election", line)));
+        } else if here
+            .primary
+            .as_ref()
+            .is_some_and(|primary| primary.origin != "standby")
+        {
+            lines.push((
+                "Sync",
+                self.style
+                    .warning("replication is asynchronous, so a failover can lose the latest commits"),
+            ));
         }
         for procedure in &here.procedures {
             lines.push(("Procedure", procedure.to_owned()));

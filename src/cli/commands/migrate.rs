@@ -10,12 +10,14 @@ use nix::unistd::{Uid, User, geteuid};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{DirBuilder, File, Permissions};
-use std::io::{IsTerminal, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 /// Longest line in the list of keys, characters.
 const WIDTH: usize = 100;
+
+const MODES: [&str; 3] = ["quorum", "on", "off"];
 
 /// Convert a Patroni configuration file and report how each key is handled
 #[derive(Args, Debug)]
@@ -31,6 +33,9 @@ pub struct Migrate {
     /// Change ttl to this many seconds
     #[arg(long, value_name = "SECONDS")]
     ttl: Option<f64>,
+    /// The mode for a cluster that has none: with quorum or on, commits wait for a standby; with off, a failover can lose them
+    #[arg(long, value_name = "MODE", value_parser = MODES)]
+    synchronous_mode: Option<String>,
     /// Keep accepting the REST API's password from other hosts without TLS
     #[arg(long)]
     allow_plain_http: bool,
@@ -48,12 +53,13 @@ impl Migrate {
     ) -> Result<u8, CliError> {
         let mut wishes = MigrationOptions {
             allowed: Vec::new(),
+            synchronous_mode: self.synchronous_mode,
             partners: self.partners,
             ttl: self.ttl.map(|ttl| ttl.to_string()),
         };
         let undecided = config::migration(&self.file, env, &wishes)?.refused;
         // Without --output, standard output is the file.
-        let may_ask = self.output.is_some() && console.is_terminal && std::io::stdin().is_terminal();
+        let may_ask = self.output.is_some() && console.is_interactive();
         for (key, is_allowed) in [
             (config::ALLOW_PLAIN_HTTP, self.allow_plain_http),
             (config::ALLOW_UNVERIFIED_SERVERS, self.allow_unverified_servers),
@@ -64,6 +70,17 @@ impl Migrate {
             let question = format!("{key} {}.\nSet it to true?", problem.message);
             if is_allowed || may_ask && console.confirm(&question)? {
                 wishes.allowed.push(key);
+            }
+        }
+        let lacks_mode = undecided
+            .iter()
+            .any(|problem| problem.key == config::SYNCHRONOUS_MODE);
+        while may_ask && lacks_mode && wishes.synchronous_mode.is_none() {
+            let question = "synchronous_mode is not set, so a failover can lose the latest commits. With quorum, commits wait for a standby \
+                instead.\nWhich mode should the cluster use (quorum, on or off)?";
+            let answer = console.ask(question, Some("quorum"))?;
+            if MODES.contains(&answer.as_str()) {
+                wishes.synchronous_mode = Some(answer);
             }
         }
         let mut done = config::migration(&self.file, env, &wishes)?;
@@ -259,6 +276,7 @@ mod tests {
                     partners: vec!["10.2.0.2".into(), "10.2.0.3:2223".into()],
                     ttl: Some("3".into()),
                     allowed: vec![config::ALLOW_UNVERIFIED_SERVERS],
+                    synchronous_mode: Some("quorum".into()),
                 },
             ),
             ("refused", MigrationOptions::default()),
@@ -303,7 +321,10 @@ mod tests {
             std::fs::write(&made, whole.replace("change-me", "secret")).unwrap();
             let (loaded, mut left) = config::load_all(&made, &env);
             left.extend(loaded.into_iter().flat_map(|loaded| loaded.exposures));
-            let refused = done.refused.iter().filter(|why| why.key != "raft.password");
+            // Only the data directory shows whether the mode must be chosen.
+            let is_of_file =
+                |why: &&Problem| !["raft.password", config::SYNCHRONOUS_MODE].contains(&why.key.as_str());
+            let refused = done.refused.iter().filter(is_of_file);
             assert_eq!(left.len(), refused.count(), "{name}: {left:?}");
         }
     }
@@ -365,6 +386,49 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "one");
         // Without data: owner and group of Patroni's file, but not all users.
         assert_eq!(Reader::of(&patroni, None).mode, 0o640);
+    }
+
+    #[test]
+    fn a_mode_is_required_and_written_unless_patroni_has_saved_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("patroni.yml");
+        let data = dir.path().display();
+        let text =
+            format!("scope: s\nname: n1\nbootstrap:\n  dcs:\n    ttl: 30\npostgresql:\n  data_dir: {data}\n");
+        std::fs::write(&file, text).unwrap();
+        // Whether the mode is missing, and whether it must be changed afterward.
+        let outcome = |saved: &str, mode: Option<&str>| {
+            std::fs::write(dir.path().join(config::KEPT_BY_PATRONI), saved).unwrap();
+            let wishes = MigrationOptions {
+                synchronous_mode: mode.map(str::to_owned),
+                ..MigrationOptions::default()
+            };
+            let done = config::migration(&file, &BTreeMap::new(), &wishes).unwrap();
+            (
+                done.refused.iter().any(|why| why.key == config::SYNCHRONOUS_MODE),
+                done.to_do.concat().contains("edit-config -s synchronous_mode="),
+            )
+        };
+        assert_eq!(outcome("{}", None), (true, false));
+        assert_eq!(outcome("{}", Some("off")), (false, false));
+        assert_eq!(outcome("{}", Some("quorum")), (false, false));
+        assert_eq!(outcome(r#"{"synchronous_mode":true}"#, None), (false, false));
+        assert_eq!(
+            outcome(r#"{"synchronous_mode":false}"#, Some("quorum")),
+            (false, true)
+        );
+        for bootstrap in [
+            "",
+            "bootstrap:\n  initdb: [data-checksums]\n",
+            "bootstrap: {dcs: {ttl: 30}}\n",
+        ] {
+            std::fs::write(
+                &file,
+                format!("scope: s\n{bootstrap}postgresql:\n  data_dir: {data}"),
+            )
+            .unwrap();
+            assert_eq!(outcome("{}", Some("quorum")), (false, false), "{bootstrap}");
+        }
     }
 
     /// A given `ttl` is written if the file has none, and the values that Patroni keeps beside the data are reported.

@@ -43,6 +43,7 @@ pub(super) mod site;
 pub(super) mod site_switch;
 pub(super) mod status;
 pub(super) mod stop;
+mod strict;
 pub(super) mod switchover;
 pub(super) mod upgrade;
 pub(super) mod version;

@@ -156,10 +156,20 @@ async fn request(
 /// Starts or continues a procedure, and watches it until it ends, waits for an operator, or `is_enough`.
 pub(super) async fn run(
     cluster: &mut Cluster,
-    (method, path, body): (Method, &str, &Value),
+    request: (Method, &str, &Value),
     is_enough: impl Fn(&ProcedureStatus) -> bool,
     console: &mut Console<'_>,
 ) -> Result<ProcedureStatus, CliError> {
+    let step = start(cluster, request, console).await?;
+    watch(cluster, step, is_enough, console).await
+}
+
+/// Starts or continues a procedure. Returns its id, and the revision that shows that.
+pub(super) async fn start(
+    cluster: &Cluster,
+    (method, path, body): (Method, &str, &Value),
+    console: &mut Console<'_>,
+) -> Result<(Revision, Revision), CliError> {
     let step = request(cluster, method, path, Some(body)).await?;
     let step @ (id, _) = step.ok_or_else(|| {
         CliError::Unknown(
@@ -168,11 +178,11 @@ pub(super) async fn run(
         )
     })?;
     console.say(&format!("Procedure {id} continues if this command is interrupted; reattach with `matriarch procedure watch {id}`."))?;
-    watch(cluster, step, is_enough, console).await
+    Ok(step)
 }
 
 /// Shows the progress of a procedure. A status from before `revision` is ignored: its node has not applied the request yet.
-async fn watch(
+pub(super) async fn watch(
     cluster: &mut Cluster,
     (id, mut revision): (Revision, Revision),
     is_enough: impl Fn(&ProcedureStatus) -> bool,

@@ -1,6 +1,7 @@
 //! `promote-cluster`: a cluster follows no other one any more. It asks for the proof that the other site has no primary.
 
 use super::site_switch::Change;
+use super::strict::{self, StrictChoice};
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use axum::http::Method;
 use clap::Args;
@@ -20,6 +21,8 @@ pub struct PromoteCluster {
     /// Make this cluster an independent copy, as for a test; the upstream cluster keeps its primary
     #[arg(long, conflicts_with_all = ["token", "without_token"])]
     detach: bool,
+    #[command(flatten)]
+    strict: StrictChoice,
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
@@ -38,6 +41,12 @@ impl PromoteCluster {
             method: Method::POST,
             path: "/promote-cluster",
         };
+        let is_standby = cluster.leader().is_some_and(|leader| leader.role != change.role);
+        let suspends_strict = is_standby
+            && strict::blocks_after_promotion(&mut cluster).await?
+            && self
+                .strict
+                .decide("another member of this cluster streams", self.force, console)?;
         change.confirm(&cluster, self.force, console)?;
         let body = match self.token {
             Some(token) => json!({"token": token}),
@@ -51,7 +60,9 @@ impl PromoteCluster {
             }
             None => consent(&cluster, self.without_token, console)?,
         };
-        change.carry_out(&mut cluster, &body, console).await
+        change
+            .carry_out(&mut cluster, &body, suspends_strict, console)
+            .await
     }
 }
 

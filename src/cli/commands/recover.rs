@@ -3,6 +3,7 @@
 //! The command edits the Raft directory, which the daemon must not have open, and contacts no other node. Acknowledged decisions and writes
 //! can be lost by it, so it prints a warning and asks for the cluster's name.
 
+use super::strict::{StrictChoice, is_strict};
 use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
 use crate::daemon::{DaemonError, raft_settings};
 use crate::node::PostgresOps;
@@ -15,6 +16,7 @@ use matriarch_core::cluster::survivor::SurvivorData;
 use matriarch_core::cluster::{MemberName, Pause, Settings, State};
 use matriarch_core::config::{self, APPLY_DELAY, Config, Effective};
 use matriarch_core::decide::lease;
+use matriarch_core::decide::sync_defaults::SUSPENDED;
 use matriarch_core::node::LastSeen;
 use matriarch_postgres::{DataDir, Postgres, PostgresError};
 use matriarch_raft::{Recovered, StartError};
@@ -35,6 +37,8 @@ pub struct Recover {
     /// Accept the loss of commits that only other nodes have; without it, only the consequences are shown
     #[arg(long)]
     accept_data_loss: bool,
+    #[command(flatten)]
+    strict: StrictChoice,
 }
 
 impl Recover {
@@ -89,14 +93,15 @@ impl Recover {
             .map_err(|why| refused!("could not decode the cluster state: {why}"))?;
         let me = &config.name;
         let (_, facts) = Ledger::open(&config.raft.data_dir).map_err(|why| refused!("{why}"))?;
+        let settings = config::settings(&state.config).unwrap_or_default();
         let data = match facts.doing {
             Some(_) => SurvivorData::Unusable("a clone, rewind or restore was interrupted".to_owned()),
             None => block_on(async {
-                let read = read_data(config, &config::settings(&state.config).unwrap_or_default()).await;
+                let read = read_data(config, &settings).await;
                 read.map_err(|why| refused!("Nothing was changed: could not read the data of {me}: {why}"))
             })?,
         };
-        let (next, warnings) = state
+        let (mut next, warnings) = state
             .recovered(me, &config.tags, &data, clock::wall_ms())
             .map_err(|why| {
                 refused!("Nothing was changed: {why}. Hint: see docs/runbook.md#the-survivor-is-refused")
@@ -104,6 +109,15 @@ impl Recover {
         console.print(&consequences(cluster, me, &state, found))?;
         for warning in warnings {
             console.say(&format!("WARNING: {warning}."))?;
+        }
+        const EVENT: &str = "another node has joined, and has been rewound or cloned";
+        let is_asked = self.accept_data_loss && !self.force;
+        let will_wait = is_strict(&settings) && settings.standby_cluster.is_none();
+        if will_wait && self.strict.decide(EVENT, !is_asked, console)? {
+            let change = serde_json::json!({SUSPENDED: true}).to_string();
+            let suspended = config::amended(&next.config, &change, false)
+                .map_err(|why| refused!("Nothing was changed: {why}"))?;
+            next.config = suspended.unwrap_or(next.config);
         }
         if !self.accept_data_loss {
             return Err(refused!(

@@ -46,7 +46,7 @@ impl Reinit {
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let cluster =
+        let mut cluster =
             Cluster::find_with_members(target, self.cluster.as_deref(), &mut self.member, console).await?;
         let selection = MemberSelection {
             names: &self.member,
@@ -56,6 +56,14 @@ impl Reinit {
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;
+        let is_kept = |member: &Member| member.is_synchronous() && !members.contains(member);
+        let takes_last = members.iter().any(Member::is_synchronous) && !cluster.members().iter().any(is_kept);
+        if takes_last && super::strict::is_cluster_strict(&mut cluster).await? {
+            console.note(
+                "warning: synchronous_mode_strict is on, so writes wait until another standby streams, which may take as long as the clone. \
+                 Hint: meanwhile, `matriarch edit-config -s synchronous_mode_strict_suspended=true` lets the primary commit alone",
+            );
+        }
         match members.iter().find(|member| member.leads()) {
             Some(leader) => self.confirm_rebuild(&cluster, leader, console)?,
             None => confirm_members(console, self.force, "reinitialize", &members, "")?,

@@ -1,6 +1,7 @@
 //! `restore --to TARGET`, and `restore find|status|cutover|rollback|finish`.
 
 use super::procedure::{conclude, fetch, run, show};
+use super::strict::{self, StrictChoice};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
 use crate::cli::output::table::Table;
@@ -52,6 +53,8 @@ pub struct RestoreCommand {
     /// Also accept the superuser on this TCP port of localhost, with its current password
     #[arg(long, requires = "to")]
     port: Option<u16>,
+    #[command(flatten)]
+    strict: StrictChoice,
     /// Do not ask for confirmation; with --to, perform the cutover as soon as the copy is ready
     #[arg(long, global = true)]
     force: bool,
@@ -103,6 +106,8 @@ impl RestoreCommand {
             cluster: Cluster::find(target, None, console).await?,
             console,
             force: self.force,
+            strict: self.strict,
+            suspends_strict: None,
         };
         match (&self.action, &self.to) {
             (None, Some(to)) => session.start(&self, to).await,
@@ -135,9 +140,22 @@ struct Session<'a, 'b> {
     cluster: Cluster,
     console: &'a mut Console<'b>,
     force: bool,
+    strict: StrictChoice,
+    /// The operator's decision, once it is known.
+    suspends_strict: Option<bool>,
 }
 
 impl Session<'_, '_> {
+    /// Says once whether writes will wait after the cutover, and offers the choice.
+    async fn decide_strict(&mut self) -> Result<(), CliError> {
+        const EVENT: &str = "a standby has been rewound or cloned after the cutover";
+        if self.suspends_strict.is_none() {
+            let is_strict = strict::is_cluster_strict(&mut self.cluster).await?;
+            self.suspends_strict = Some(is_strict && self.strict.decide(EVENT, self.force, self.console)?);
+        }
+        Ok(())
+    }
+
     async fn send(&mut self, body: &Value) -> Result<ProcedureStatus, CliError> {
         run(
             &mut self.cluster,
@@ -187,6 +205,9 @@ impl Session<'_, '_> {
         if let RecoveryTarget::Time(us) = target {
             self.console.say(&format!("Target: {} ({target})", local(us)))?;
         }
+        if !options.side_copy && !options.no_cutover {
+            self.decide_strict().await?;
+        }
         let action = match (options.side_copy, options.in_place) {
             (true, _) => "side-copy",
             (_, true) => self.confirm(IN_PLACE, "Restore in place?").map(|()| "in-place")?,
@@ -203,6 +224,7 @@ impl Session<'_, '_> {
     }
 
     async fn cut_over(&mut self, ready: &ProcedureStatus) -> Result<CommandStatus, CliError> {
+        self.decide_strict().await?;
         let warning = format!(
             "\nThe cutover gives up EVERY commit after the target, in all databases, including those made from now on. {CONSEQUENCES}"
         );
@@ -225,8 +247,18 @@ impl Session<'_, '_> {
             .as_ref()
             .and_then(|restore| restore.timeline)
             .ok_or_else(|| refused!("the copy is not ready"))?;
-        self.send(&json!({"action": "cutover", "timeline": timeline}))
-            .await
+        let body = json!({"action": "cutover", "timeline": timeline});
+        if self.suspends_strict != Some(true) {
+            return self.send(&body).await;
+        }
+        let is_committed = |status: &ProcedureStatus| status.phase == "exchange";
+        strict::run_suspending(
+            &mut self.cluster,
+            (Method::POST, "/restore", &body),
+            is_committed,
+            self.console,
+        )
+        .await
     }
 
     async fn roll_back(&mut self) -> Result<CommandStatus, CliError> {
@@ -236,6 +268,7 @@ impl Session<'_, '_> {
                 "the cluster still has its own data. Hint: `matriarch restore finish` removes the copy"
             ));
         }
+        self.decide_strict().await?;
         let warning = format!(
             "A rollback gives up EVERY commit since the cutover. They remain in the repository, on a timeline of their own. {CONSEQUENCES}\nCommits made while the rollback is being prepared are discarded too. If this command is interrupted, see `matriarch restore status`, and run it again unless the restore was rolled back."
         );

@@ -317,6 +317,14 @@ async fn check(here: &mut Cluster, there: &mut Cluster) -> Result<(), CliError> 
             ));
         }
     }
+    there.refresh().await?;
+    if super::strict::blocks_after_promotion(there).await? {
+        return Err(refused!(
+            "{} would accept no writes, because synchronous_mode_strict is on there and none of its other members streams. Hint: bring \
+             one back, or run `matriarch edit-config -s synchronous_mode_strict_suspended=true` there",
+            other.cluster
+        ));
+    }
     match other.lag {
         None => Err(refused!(
             "{} is not streaming from the primary. Hint: run `matriarch status` there",

@@ -1,6 +1,6 @@
 //! What `demote-cluster` and `promote-cluster` have in common: a question, a change of the whole cluster, and the wait for its leader.
 
-use super::procedure;
+use super::{procedure, strict};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::{CliError, Cluster, CommandStatus, Format, refused};
 use axum::http::Method;
@@ -59,15 +59,15 @@ impl Change {
         &self,
         cluster: &mut Cluster,
         body: &Value,
+        suspends_strict: bool,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let status = procedure::run(
-            cluster,
-            (self.method.clone(), self.path, body),
-            |_| false,
-            console,
-        )
-        .await?;
+        let request = (self.method.clone(), self.path, body);
+        let status = if suspends_strict {
+            strict::run_suspending(cluster, request, |_| true, console).await?
+        } else {
+            procedure::run(cluster, request, |_| false, console).await?
+        };
         if status.state == RunState::Succeeded {
             console.say(&format!(
                 "{} cluster is successfully {}ed",

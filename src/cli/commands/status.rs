@@ -120,7 +120,9 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         .map(|condition| condition.code.as_str())
         .collect();
     codes.dedup();
-    let verdict = if codes.is_empty() {
+    let verdict = if codes.is_empty() && health.durability.status == Severity::Warning {
+        format!(" is healthy; {}", health.durability.summary)
+    } else if codes.is_empty() {
         " is healthy".to_owned()
     } else {
         format!(": {}", codes.join(", "))

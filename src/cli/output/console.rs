@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use matriarch_base::clock;
 use matriarch_core::text::lines;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
-use std::io::{self, BufRead, ErrorKind, Write};
+use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -67,6 +67,11 @@ impl Console<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether a person sees a question and can answer it. A question that scripts do not expect is asked only then.
+    pub(crate) fn is_interactive(&self) -> bool {
+        self.is_terminal && io::stdin().is_terminal()
     }
 
     /// Prompts for a text. An empty answer selects `default`; without one the prompt is repeated.

@@ -123,6 +123,7 @@ codes! {
     RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
     CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";
     CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the nofailover tag, or repair the network between the sites";
+    SynchronousModeUnset "synchronous-mode-unset" Durability Warning "set synchronous_mode and synchronous_mode_strict with `matriarch edit-config`";
     SynchronousStandbyMissing "synchronous-standby-missing" Durability Warning "check why the standby does not keep up";
     WeakSynchronousCommit "weak-synchronous-commit" Durability Warning "reset synchronous_commit there, unless these commits may be lost";
     CommitsCancelable "commits-cancelable" Durability Warning "reconnect these sessions, or run `matriarch restart --rolling`";

@@ -353,6 +353,10 @@ pub struct BootstrapOffer {
     /// How far a running standby has received WAL, which may be inside a record. `end` is how far it has replayed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<Lsn>,
+    /// The cluster is created or adopted, so `config` gets the defaults for replication. A cluster that is bootstrapped again from its
+    /// own data keeps its configuration.
+    #[serde(default)]
+    pub takes_defaults: bool,
 }
 
 impl BootstrapOffer {

@@ -81,11 +81,14 @@ macro_rules! settings_table {
             /// The cluster that this one follows as a whole.
             standby_cluster: Option<StandbyCluster> = early.standby_cluster;
 
-            ["synchronous_mode", Choice(&["off", "on", "quorum"]), Default("off"), "Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys."]
+            ["synchronous_mode", Choice(&["off", "on", "quorum"]), Optional("quorum"), "Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys. If the key is not set here, a new cluster stores quorum, and an adoption waits until it is set. A cluster that has none stored is asynchronous."]
             synchronous_mode: SyncMode = sync_mode(reader, key);
 
-            ["synchronous_mode_strict", Flag, Default("false"), "Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone."]
+            ["synchronous_mode_strict", Flag, Optional("true"), "Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone. If the key is not set here, a new or adopted cluster stores true if three or more nodes can acknowledge commits. A cluster that has none stored is not strict."]
             synchronous_mode_strict: bool = reader.flag(key);
+
+            ["synchronous_mode_strict_suspended", Flag, Optional("true"), "Whether synchronous_mode_strict has no effect until a synchronous standby has caught up; the key is then removed. An adoption and the option --suspend-strict set it."]
+            is_strict_suspended: bool = reader.flag(key);
 
             ["synchronous_cross_site", Choice(&["any", "prefer_remote", "remote_only"]), Default("any"), "Which standbys acknowledge commits. any: sites are ignored; prefer_remote: a standby at another site than the primary's, or a local one while there is none; remote_only: the same, but with synchronous_mode_strict commits block while there is none."]
             synchronous_cross_site: CrossSite = cross_site(reader, key);

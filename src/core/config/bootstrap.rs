@@ -3,6 +3,8 @@
 use super::gucs::{self, Rule};
 use super::problem::Invalid;
 use super::settings;
+use crate::cluster::SyncMode;
+use crate::decide::sync_defaults::{self, REDUNDANT, SUSPENDED};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -33,6 +35,29 @@ pub struct InitialConfig {
     pub kept: bool,
     /// Keys of Patroni's copy that are not taken over, each with the reason.
     pub left_out: Vec<String>,
+}
+
+impl InitialConfig {
+    /// The text for the adoption of a server. One that may commit alone keeps serving until its first standby has caught up, which can
+    /// take as long as a clone. `has_synchronous_standbys`: its `synchronous_standby_names` is not empty.
+    pub fn adopted(self, dcs: &str, has_synchronous_standbys: bool) -> String {
+        let is_strict = |text: &str| {
+            settings::settings(text)
+                .is_ok_and(|it| it.synchronous_mode != SyncMode::Off && it.synchronous_mode_strict)
+        };
+        // Patroni empties the names when the last standby is lost, unless it is strict.
+        let was_strict = if self.kept {
+            is_strict(&self.text)
+        } else {
+            has_synchronous_standbys
+        };
+        let text = sync_defaults::with_choices(self.text, dcs);
+        if !was_strict && is_strict(&sync_defaults::with_defaults(text.clone(), REDUNDANT)) {
+            sync_defaults::with_default(text, SUSPENDED, true)
+        } else {
+            text
+        }
+    }
 }
 
 /// The initial dynamic configuration: Patroni's copy beside the data, else `bootstrap.dcs`. Parameters currently in force are
@@ -231,6 +256,32 @@ mod tests {
                 messages.contains(left_out) && messages.is_empty() == left_out.is_empty(),
                 "{messages}"
             );
+        }
+    }
+
+    #[test]
+    fn an_adoption_suspends_strict_mode_only_for_a_server_that_may_commit_alone() {
+        const QUORUM: &str = r#"{"synchronous_mode":"quorum"}"#;
+        const STRICT: &str = r#"{"synchronous_mode":true,"synchronous_mode_strict":true}"#;
+        for (dcs, patroni, has_standbys, expected) in [
+            (QUORUM, None, false, true),
+            (STRICT, None, false, true),
+            (STRICT, None, true, false),
+            (STRICT, Some("{}"), false, true),
+            ("{}", Some(QUORUM), true, true),
+            ("{}", Some(STRICT), false, false),
+            (r#"{"synchronous_mode":"off"}"#, None, false, false),
+            (
+                r#"{"synchronous_mode_strict_suspended":false}"#,
+                Some(QUORUM),
+                false,
+                false,
+            ),
+        ] {
+            let text = founding(dcs, patroni, &BTreeMap::new()).adopted(dcs, has_standbys);
+            let found = settings::settings(&text).unwrap();
+            assert_eq!(found.is_strict_suspended, expected, "{dcs} {patroni:?}");
+            assert!(!(found.is_strict_suspended && found.synchronous_mode_strict));
         }
     }
 

@@ -10,12 +10,17 @@ use super::raft::{guess_host, store_peers};
 use super::reader::Reader;
 use super::value::{Node, Value};
 use super::{Config, bootstrap, exposure, node_file, notes, settings, sources, units};
+use crate::cluster::SyncMode;
+use crate::decide::sync_defaults::{CHOICE, MODE, lacks, with_choices};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 /// Some editors write it at the beginning of a file, where the report may be inserted.
 const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The key that an adoption requires.
+pub const SYNCHRONOUS_MODE: &str = "bootstrap.dcs.synchronous_mode";
 
 /// Choices made by the operator.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +31,8 @@ pub struct MigrationOptions {
     pub ttl: Option<String>,
     /// The keys to set to true, such as [`ALLOW_PLAIN_HTTP`](super::ALLOW_PLAIN_HTTP).
     pub allowed: Vec<&'static str>,
+    /// The `synchronous_mode` for a cluster that has none.
+    pub synchronous_mode: Option<String>,
 }
 
 /// The result of a migration.
@@ -70,7 +77,13 @@ pub fn migration(
     done.text = with_ttl(&mut done, text, &before.root, options);
     for key in &options.allowed {
         let root = sources::parsed(path, &done.text, env)?.root;
-        allow(&mut done, &root, key);
+        add_key(&mut done, &root, key, "true");
+    }
+    if let Some(mode) = &options.synchronous_mode
+        && before.root.at(SYNCHRONOUS_MODE).is_none_or(Node::is_null)
+    {
+        let root = sources::parsed(path, &done.text, env)?.root;
+        add_key(&mut done, &root, SYNCHRONOUS_MODE, &format!("'{mode}'"));
     }
     add_raft(&mut done, &before.root, options);
     let mut after = sources::parsed(path, &done.text, env)?;
@@ -80,9 +93,22 @@ pub fn migration(
     reader.problems = unread;
     let mut config = node_file::read(&mut reader, path, env);
     let exposures = exposure::exposures(&mut reader, &config);
-    done.without_effect = reader.warnings;
-    done.refused = [reader.problems, exposures].concat();
     let kept = read_patroni_config(&mut config);
+    let mut undecided = Vec::new();
+    if config.postgresql.is_some() && lacks(&config.bootstrap.dcs, MODE) {
+        undecided.push(reader.problem_for(
+            SYNCHRONOUS_MODE,
+            format!("{CHOICE}; --synchronous-mode writes it"),
+        ));
+    } else if let Some(mode) = &options.synchronous_mode
+        && !has_mode(&config, mode)
+    {
+        done.to_do.push(format!(
+            "the cluster keeps the {MODE} that it has; after the migration, run `matriarch edit-config -s {MODE}={mode}`"
+        ));
+    }
+    done.without_effect = reader.warnings;
+    done.refused = [reader.problems, exposures, undecided].concat();
     let dcs = serde_json::from_str(&config.bootstrap.dcs).unwrap_or_default();
     for (key, how) in changed_effects(&config, &dcs) {
         done.obeyed
@@ -101,6 +127,16 @@ pub fn migration(
     Ok(done)
 }
 
+fn has_mode(config: &Config, word: &str) -> bool {
+    let settings = &config.bootstrap.settings;
+    match (&settings.standby_cluster, settings.synchronous_mode) {
+        (Some(standby), _) => standby.synchronous == (word != "off"),
+        (None, SyncMode::Off) => word == "off",
+        (None, SyncMode::On) => word == "on",
+        (None, SyncMode::Quorum) => word == "quorum",
+    }
+}
+
 /// Reads Patroni's copy of the dynamic configuration beside the data, if it is on this machine and readable. The cluster will
 /// start with it, so the notes must refer to it.
 fn read_patroni_config(config: &mut Config) -> Vec<String> {
@@ -112,9 +148,10 @@ fn read_patroni_config(config: &mut Config) -> Vec<String> {
         return Vec::new();
     };
     let found = bootstrap::founding(&config.bootstrap.dcs, Some(&file), &BTreeMap::new());
-    if let Ok(settings) = settings::settings(&found.text) {
+    let text = with_choices(found.text, &config.bootstrap.dcs);
+    if let Ok(settings) = settings::settings(&text) {
         config.bootstrap.settings = settings;
-        config.bootstrap.dcs.clone_from(&found.text);
+        config.bootstrap.dcs = text;
     }
     let kept = kept.display();
     let begins = format!("the initial dynamic configuration is taken from {kept}, not from bootstrap.dcs");
@@ -197,13 +234,23 @@ fn with_ttl(done: &mut Migration, text: String, root: &Node, options: &Migration
     changed
 }
 
-/// Sets a key of a top-level section to true.
-fn allow(done: &mut Migration, root: &Node, key: &str) {
-    let (section, name) = key.split_once('.').unwrap_or_default();
+/// Adds a key, and its section if that is missing.
+fn add_key(done: &mut Migration, root: &Node, key: &str, value: &str) {
+    let Some((section, name)) = key.rsplit_once('.') else {
+        if root.has_key(key) {
+            return done.to_do.push(format!("set `{key}: {value}`"));
+        }
+        return done
+            .text
+            .insert_str(document_end(&done.text), &format!("\n{key}: {value}\n"));
+    };
+    if root.at(section).is_none() {
+        return add_key(done, root, section, &format!("{{{name}: {value}}}"));
+    }
     let node = root.at(section).filter(|node| !node.has_key(name));
-    match node.and_then(|node| with_first_line(&done.text, node, &format!("{name}: true"))) {
+    match node.and_then(|node| with_first_line(&done.text, node, &format!("{name}: {value}"))) {
         Some(text) => done.text = text,
-        None => done.to_do.push(format!("set `{name}: true` under {section}")),
+        None => done.to_do.push(format!("set `{name}: {value}` under {section}")),
     }
 }
 
@@ -215,11 +262,16 @@ fn around_ttl(line: &str) -> Option<(&str, &str)> {
     around.find(|(before, _)| is_key(before))
 }
 
-/// Inserts a line at the beginning of a section, if the section is written in block style.
+/// Inserts a key at the beginning of a section.
 fn with_first_line(text: &str, section: &Node, new: &str) -> Option<String> {
     let (first, child) = section.entries().first()?;
     let is_first = |line: &&str| line.trim_start().starts_with(&format!("{first}:"));
     let lines: Vec<&str> = text.split_inclusive('\n').take(child.place.line?).collect();
+    let (own, earlier) = lines.split_last()?;
+    if let Some(brace) = own.find(&format!("{{{first}:")) {
+        let (before, after) = text.split_at_checked(earlier.concat().len() + brace + 1)?;
+        return Some(format!("{before}{new}, {after}"));
+    }
     let at = lines.len() - 1 - lines.iter().rev().position(is_first)?;
     let line = lines.get(at)?;
     let indent = line.get(..line.len() - line.trim_start().len())?;

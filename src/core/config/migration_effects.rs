@@ -45,6 +45,12 @@ show_ms(if fences_early { settings.fence_after_ms } else { settings.ttl_ms }), s
                 show_ms(settings.fence_after_ms)
             ),
         ),
+        (
+            "synchronous_mode_strict",
+            settings.synchronous_mode != SyncMode::Off && !has("/synchronous_mode_strict"),
+            "is not set, so with three or more data nodes it becomes true: commits wait while there is no standby. Hint: to let the primary \
+             acknowledge them alone, set it to false under bootstrap.dcs".to_owned(),
+        ),
         ("loop_wait", has("/loop_wait"), "causes no waiting; failures are handled when they occur".to_owned()),
         ("retry_timeout", has("/retry_timeout"), "does not extend the primary's lease while the other nodes are unreachable".to_owned()),
         (

@@ -94,7 +94,7 @@ pub use gucs::is_unknown_to;
 pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 pub use log::Log;
 pub use log_format::{LogField, LogFormat, LogPiece};
-pub use migration::{Migration, MigrationOptions, migration};
+pub use migration::{Migration, MigrationOptions, SYNCHRONOUS_MODE, migration};
 pub use model::{
     Authentication, Bootstrap, Config, Credentials, Listen, Login, PemContent, PemFile, Restore, Vip, VipRole,
 };

@@ -10,6 +10,7 @@ use super::units;
 use crate::cluster::{Member, MemberName, Refusal, Settings, State, SyncMode, refusal};
 use crate::decide::lease;
 use crate::decide::sync::delay_conflict;
+use crate::decide::sync_defaults::{STRICT, lacks};
 
 /// Time from the end of a lost primary's lease until its successor accepts writes, as shown to operators.
 const PROMOTION_MS: u64 = 300;
@@ -152,6 +153,8 @@ fn synchronous_note(config: &Config) -> Option<String> {
     };
     let alone = if settings.synchronous_mode_strict {
         "if no synchronous standby is available, commits block"
+    } else if lacks(&config.bootstrap.dcs, STRICT) {
+        "whether commits block without one is decided when the cluster is created or adopted"
     } else {
         "if no synchronous standby is available, the primary acknowledges commits without one"
     };

@@ -114,6 +114,7 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         maximum_ttl_ms: reader.duration_ms("bootstrap.dcs.maximum_ttl").min(MAX_TTL_MS),
     };
     let mut settings = Settings::read_fields(reader, early);
+    settings.synchronous_mode_strict &= !settings.is_strict_suspended;
     check_sites(reader, &settings);
     if settings.isolated {
         // They are those of the cluster whose backup this one was created from, and would act on its behalf.

@@ -11,6 +11,7 @@
 //! may hold something better. How long its server takes to answer does not matter.
 
 use super::rules::{Verdict, propose, wait};
+use super::sync_defaults::first_config;
 use super::view::View;
 use crate::cluster::{Act, BootstrapOffer, MemberName, Role, WalEnd};
 use crate::text::shell_word;
@@ -231,10 +232,15 @@ fn propose_bootstrap(
         None if offer.restores => format!("{name} restores the database cluster from a backup"),
         None => format!("{name} creates the database cluster"),
     };
+    let unknown = missing(view).iter().filter(|one| one.name.is_none()).count();
+    let config = match first_config(view.state, offer, unknown) {
+        Ok(config) => config,
+        Err(why) => return wait(format!("cannot adopt the data of {name}: {why}")),
+    };
     let act = Act::Bootstrap {
         member: name.clone(),
         epoch: view.state.epoch.next(),
-        config: offer.config.clone(),
+        config,
         ttl_ms: offer.ttl_ms,
     };
     propose(act, reason)

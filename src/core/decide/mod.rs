@@ -28,6 +28,7 @@ pub mod slots;
 mod standby_cluster;
 pub mod switchover;
 pub mod sync;
+pub mod sync_defaults;
 pub mod tolerance;
 mod upkeep;
 pub mod view;

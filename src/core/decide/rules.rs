@@ -230,6 +230,12 @@ pub const RULES: &[Rule] = &[
         is_stuck: false,
     },
     Rule {
+        name: "resume-strict",
+        description: "synchronous_mode_strict is suspended, and a synchronous standby is confirmed: end the suspension.",
+        evaluate: super::sync_defaults::resume,
+        is_stuck: false,
+    },
+    Rule {
         name: "remove-member",
         description: "An operator removed a member, and it is no longer in a synchronous set: complete the removal.",
         evaluate: upkeep::remove_member,

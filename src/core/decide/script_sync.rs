@@ -20,6 +20,10 @@ pub(super) fn apply_statement(scenario: &mut Scenario, key: &str, value: &str) {
         "preferred" => settings.preferred_site = Some(value.to_owned()),
         "failback" => settings.failback_after_ms = number(value),
         "strict" => settings.synchronous_mode_strict = true,
+        "suspended" => {
+            settings.is_strict_suspended = true;
+            scenario.state.config = r#"{"synchronous_mode_strict_suspended":true,"ttl":2}"#.to_owned();
+        }
         "nodes" => settings.synchronous_node_count = u32::try_from(number(value)).unwrap(),
         "timeout" => settings.synchronous_standby_timeout_ms = number(value),
         "lag" => settings.maximum_lag_on_syncnode = Some(number(value)),

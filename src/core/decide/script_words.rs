@@ -121,6 +121,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.offer = Some(BootstrapOffer {
                 can_promote: true,
                 received: None,
+                takes_defaults: false,
                 config: format!("{{\"by\":\"{}\"}}", report.info.name),
                 ttl_ms: 2_000,
                 existing: (!value.is_empty() && value != "backup")

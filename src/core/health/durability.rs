@@ -4,6 +4,7 @@ use super::{Evidence, list, running, server, size};
 use crate::cluster::{ArchiverStatus, Archiving, Code, Condition, Failure, PostgresReport, Report, SyncMode};
 use crate::decide::sites::is_local_standby;
 use crate::decide::sync::{is_avoided, may_acknowledge};
+use crate::decide::sync_defaults::{self, MODE, REDUNDANT, STRICT, lacks};
 
 /// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
 pub(super) const LAG: u64 = 100 << 20;
@@ -20,6 +21,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let Some(leader) = evidence.leader().filter(|leader| running(leader).is_some()) else {
         return;
     };
+    found.extend(unset_mode(evidence));
     let mut own = Vec::new();
     if !evidence.facts.state.primacy.is_standby() {
         check_quorum(evidence, leader, &mut own);
@@ -109,6 +111,56 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             .chain(lacking);
         found.extend(all.map(|condition| condition.on(report.member())));
     }
+}
+
+/// Reports a risk that exists only because a key is absent. Any value is the operator's choice, and ends the condition.
+fn unset_mode(evidence: &Evidence<'_>) -> Option<Condition> {
+    let state = &evidence.facts.state;
+    let settings = &evidence.facts.settings;
+    if sync_defaults::acknowledging(state).count() < 2 {
+        return None;
+    }
+    let is_synchronous = match &settings.standby_cluster {
+        Some(standby) => standby.synchronous,
+        None => settings.synchronous_mode != SyncMode::Off,
+    };
+    let (risk, options, refusal) = if lacks(&state.config, MODE) {
+        (
+            format!(
+                "{MODE} is not set, so replication is asynchronous, and a failover can lose acknowledged commits"
+            ),
+            format!("-s {MODE}=quorum -s {STRICT}=true"),
+            format!("{MODE}=off"),
+        )
+    } else if is_synchronous && lacks(&state.config, STRICT) {
+        (
+            format!(
+                "{STRICT} is not set, so a primary without a standby acknowledges commits that only it has"
+            ),
+            format!("-s {STRICT}=true"),
+            format!("{STRICT}=false"),
+        )
+    } else {
+        return None;
+    };
+    let price = if sync_defaults::acknowledging(state).count() < REDUNDANT {
+        ", after which writes stop while either data node is down"
+    } else if sync_defaults::domains(state, settings.synchronous_cross_site) < REDUNDANT {
+        " together with `-s synchronous_cross_site=prefer_remote`, without which writes stop while either data site is down"
+    } else {
+        ""
+    };
+    let text = format!(
+        "{risk}. Hint: run `matriarch edit-config {options}`{price}; to accept the risk, set {refusal}"
+    );
+    Some(Condition::new(Code::SynchronousModeUnset, text))
+}
+
+/// Whether the primary acknowledges commits that no standby has, be it by the operator's choice.
+pub(super) fn is_unreplicated(evidence: &Evidence<'_>) -> bool {
+    let state = &evidence.facts.state;
+    let waits = state.sync.current().is_some_and(|quorum| quorum.count > 0);
+    evidence.leader().is_some() && !state.primacy.is_standby() && !waits
 }
 
 fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condition>) {

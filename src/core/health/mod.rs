@@ -45,7 +45,7 @@ pub struct Health {
     pub writes: Answer,
     /// Which further failure would the cluster survive?
     pub failover: Answer,
-    /// Is every acknowledged commit as durable as configured, and archived?
+    /// Is every acknowledged commit on a standby too, and archived? Never `Ok` while commits do not wait for one, even without a condition.
     pub durability: Answer,
     /// What is running out, or differs between members?
     pub resources: Answer,
@@ -177,6 +177,11 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
             "no contact with the Raft leader".to_owned()
         },
     };
+    let mut durability = answer(Topic::Durability, durability::summary(&evidence));
+    // A mode that the operator has chosen is no condition, so it raises no alert. It is not called durable either.
+    if durability.status == Severity::Ok && durability::is_unreplicated(&evidence) {
+        durability.status = Severity::Warning;
+    }
     let members = facts.state.members.keys();
     Health {
         scope: facts.scope.clone(),
@@ -186,7 +191,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         is_standby_cluster: facts.state.primacy.is_standby(),
         writes: answer(Topic::Writes, writes::summary(&evidence, &found)),
         failover: answer(Topic::Failover, failover::summary(&outages, doubt)),
-        durability: answer(Topic::Durability, durability::summary(&evidence)),
+        durability,
         resources: answer(Topic::Resources, resources::summary(&found)),
         failover_ms: failover_ms.flatten(),
         failover_time,

@@ -43,6 +43,10 @@ fn asynchronous(facts: &mut Facts) {
     Arc::make_mut(&mut facts.state).sync.quorums.clear();
 }
 
+fn store(facts: &mut Facts, config: &str) {
+    Arc::make_mut(&mut facts.state).config = config.to_owned();
+}
+
 fn leave_quorum(facts: &mut Facts, node: usize) {
     Arc::make_mut(&mut facts.state).sync.quorums[0]
         .members
@@ -173,6 +177,9 @@ const SITUATIONS: &[Situation] = {
         ("a backup is dated in the future", Warning, |f| backups(f, 365, 0)),
         ("an old restore test", Warning, |f| backups(f, 0, -3)),
         ("a restore test is dated in the future", Warning, |f| backups(f, 0, 365)),
+        ("the mode is not set", Warning, |f| { asynchronous(f); store(f, "{}"); }),
+        ("strict mode is not set", Warning, |f| store(f, r#"{"synchronous_mode":"quorum"}"#)),
+        ("the same with a witness", Warning, |f| { become_witness(f); store(f, r#"{"synchronous_mode":"quorum"}"#); }),
         ("a witness in strict mode", Warning, |f| { become_witness(f); Arc::make_mut(&mut f.settings).synchronous_mode_strict = true; }),
         ("one machine is off", Warning, |f| { leave_quorum(f, 2); Arc::make_mut(&mut f.members)[2].age_ms = 60_000; }),
         ("a long ttl does not hide that", Warning, |f| { Arc::make_mut(&mut f.settings).ttl_ms = 30_000; Arc::make_mut(&mut f.members)[2].age_ms = 5_000; }),
@@ -214,6 +221,7 @@ const SITUATIONS: &[Situation] = {
         ("the upstream stream is stalled", Critical, |f| { become_standby_cluster(f); server(f, 0).upstream_stalled_ms = 12_000; }),
         ("the primary acknowledges alone", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); Arc::make_mut(&mut f.state).sync.quorums[0].count = 0; }),
         ("the synchronous standbys are not confirmed", Critical, |f| Arc::make_mut(&mut f.state).sync.quorums.insert(0, crate::cluster::Quorum::only(name(0), None))),
+        ("a strict primary has never had a standby", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); report(f, 0).serves = false; }),
         ("the gate stays closed", Critical, |f| report(f, 0).serves = false),
         ("commits wait", Critical, |f| server(f, 0).commit_wait_ms = 20_000),
         ("transaction IDs have run out", Critical, |f| server(f, 0).xid_age = 2_144_483_647),
@@ -259,6 +267,19 @@ fn a_question_that_could_not_be_checked_is_not_answered_with_ok() {
     ] {
         assert_ne!(answer.status, Severity::Ok);
     }
+}
+
+#[test]
+fn asynchronous_mode_is_not_called_durable_even_if_it_was_chosen() {
+    let mut facts = facts(1);
+    make_synchronous(&mut facts, SyncMode::Quorum);
+    assert_eq!(assess(&facts, NOW).durability.status, Severity::Ok);
+    asynchronous(&mut facts);
+    let health = assess(&facts, NOW);
+    assert_eq!(
+        (health.status, health.durability.status),
+        (Severity::Ok, Severity::Warning)
+    );
 }
 
 #[test]

@@ -8,6 +8,10 @@ use std::collections::BTreeSet;
 /// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
 const BLOCKED_MS: u64 = 4_000;
 
+/// The remedies for a strict primary without a standby.
+const WITHOUT_STANDBY: &str = "bring a standby back, or wait for its clone; to accept commits that only the primary has until then, run \
+    `matriarch edit-config -s synchronous_mode_strict_suspended=true`";
+
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let state = &evidence.facts.state;
     let is_standby = state.primacy.is_standby();
@@ -30,7 +34,12 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             add(code, text);
         }
     } else if state.sync.current().is_some_and(Quorum::is_blocked) {
-        add(Code::CommitsBlocked, "commits wait because synchronous_mode_strict is on and no standby is streaming. Hint: bring a standby back".to_owned());
+        add(
+            Code::CommitsBlocked,
+            format!(
+                "commits wait because synchronous_mode_strict is on and no standby is streaming. Hint: {WITHOUT_STANDBY}"
+            ),
+        );
     } else if let Some(server) = server(leader) {
         if server.commit_wait_ms >= BLOCKED_MS {
             add(
@@ -136,7 +145,12 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
     } else {
         "no node accepts writes"
     };
+    let is_blocked = facts.state.sync.current().is_some_and(Quorum::is_blocked);
     let why = match (evidence.leader(), facts.state.primacy.holder(), &facts.standing) {
+        (Some(leader), ..) if running(leader).is_some() && is_blocked => format!(
+            "{} is waiting for its synchronous standbys, because synchronous_mode_strict is on. Hint: {WITHOUT_STANDBY}",
+            leader.member()
+        ),
         (Some(leader), ..) if running(leader).is_some() && !facts.state.sync.is_settled() => {
             format!("{} is waiting for its synchronous standbys", leader.member())
         }

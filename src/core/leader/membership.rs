@@ -10,6 +10,7 @@
 
 use crate::cluster::{Act, Member, MemberName, Refusal, RequestResult, ResultCode, State, refusal};
 use crate::decide::sites::check_layout;
+use crate::decide::sync_defaults::acknowledging;
 use crate::leader::Decision;
 use crate::text::shell_word;
 use std::collections::BTreeMap;
@@ -117,7 +118,16 @@ pub fn remove(
         ));
     }
     // In strict mode commits would block, and the removal could not complete.
-    let needs_site = crate::config::settings(&state.config).map_or(!force, |settings| {
+    let settings = crate::config::settings(&state.config).ok();
+    let is_strict = settings.as_ref().is_some_and(|it| it.synchronous_mode_strict);
+    let is_synchronous = state.sync.counts(&name, found.info.incarnation);
+    if is_strict && is_synchronous && acknowledging(state).count() <= 2 {
+        return Err(refusal!(
+            "cannot remove {name}: synchronous_mode_strict would block all commits without it. Hint: add another member first, or run \
+             `matriarch edit-config -s synchronous_mode_strict=false`"
+        ));
+    }
+    let needs_site = settings.map_or(!force, |settings| {
         settings.always_crosses_sites() || settings.crosses_sites() && !force
     });
     if needs_site && check_layout(state, None).is_ok() && check_layout(state, Some(&name)).is_err() {
@@ -271,6 +281,24 @@ mod tests {
             ))
             .2
         );
+    }
+
+    #[test]
+    fn the_last_standby_of_a_strict_cluster_is_not_removed_even_by_force() {
+        let mut state = state();
+        state.config = r#"{"synchronous_mode":"quorum","synchronous_mode_strict":true}"#.to_owned();
+        let copy = |name: &str| state.members[&MemberName::from(name)].info.incarnation;
+        let quorum = crate::cluster::Quorum {
+            primary: "a".into(),
+            copy: copy("a"),
+            members: [("b".into(), copy("b").unwrap())].into(),
+            count: 1,
+        };
+        state.sync.quorums.push(quorum);
+        let remove_b = |state: &State| answer(remove(state, &votes(&[1], &[1]), "b", (true, false)));
+        assert!(remove_b(&state).2);
+        state.removed.insert("c".into(), 3);
+        assert!(remove_b(&state).1.contains("would block all commits"));
     }
 
     #[test]

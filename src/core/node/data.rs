@@ -1,5 +1,6 @@
 //! The state of the data directory, and the handling of data that an interrupted operation has left.
 
+use super::operation::FirstConfig;
 use crate::cluster::{Epoch, Fork, Lineage, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::node::ledger::{DataOperation, LedgerRecord};
@@ -73,7 +74,7 @@ pub(super) struct DataDirStatus {
     /// The timeline that its marker names.
     pub(super) lineage: Option<Lineage>,
     /// Dynamic configuration for a cluster that is bootstrapped from this existing data.
-    pub(super) founding: Option<String>,
+    pub(super) founding: Option<FirstConfig>,
     /// What the directory holds that does not belong to this node and must not be touched.
     pub(super) foreign: Option<String>,
     /// Why the last inspection left the data unknown.
@@ -82,7 +83,7 @@ pub(super) struct DataDirStatus {
 
 impl DataDirStatus {
     /// Applies an inspection, together with the unfinished operation in the ledger.
-    pub(super) fn inspected(&mut self, found: DataDir, founding: Option<String>, ledger: &LedgerRecord) {
+    pub(super) fn inspected(&mut self, found: DataDir, founding: Option<FirstConfig>, ledger: &LedgerRecord) {
         self.end = None;
         self.last_read = None;
         self.redo = None;

@@ -83,8 +83,8 @@ pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
 pub use operation::{
-    Before, Cutover, DesiredConfig, Operation, OperationResult, Slot, Source, Standby, Stop, TargetWork,
-    VersionChange,
+    Before, Cutover, DesiredConfig, FirstConfig, Operation, OperationResult, Slot, Source, Standby, Stop,
+    TargetWork, VersionChange,
 };
 pub use primary::Primary;
 pub use report::info;

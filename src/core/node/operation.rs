@@ -12,6 +12,15 @@ use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
 use serde::Serialize;
 use std::sync::Arc;
 
+/// The dynamic configuration that comes with data from which a cluster may be bootstrapped; JSON text.
+#[derive(Clone, Debug, PartialEq)]
+pub enum FirstConfig {
+    /// This cluster has saved it beside its data.
+    Own(String),
+    /// It is that of a server which is adopted, or of a backup.
+    Imported(String),
+}
+
 /// The configuration that PostgreSQL should have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DesiredConfig {
@@ -528,7 +537,7 @@ impl std::fmt::Display for Kind {
 #[derive(Clone, Debug)]
 pub enum OperationResult {
     /// The data directory was inspected. Existing data may come with a dynamic configuration.
-    Inspected(DataDir, Option<String>),
+    Inspected(DataDir, Option<FirstConfig>),
     /// The end of the WAL was read, and where its timeline began.
     End(Option<WalOnDisk>, Option<Fork>),
     /// The end of the WAL was not read, because the database cluster has disappeared since it was inspected.

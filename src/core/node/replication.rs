@@ -96,11 +96,7 @@ impl Replication {
         {
             return false;
         }
-        if quorums.iter().any(|quorum| quorum.count == 0) {
-            !observed.settings.synchronous_mode_strict
-        } else {
-            !self.has_begun_epoch
-        }
+        !self.has_begun_epoch || quorums.iter().any(|quorum| quorum.count == 0)
     }
 
     /// Applies a complete proof. `idle`: no operation changes the names now.

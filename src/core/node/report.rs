@@ -3,7 +3,7 @@
 use super::Core;
 use super::duty_rules::AGREED;
 use super::observation::Observation;
-use super::operation::{Cutover, Operation, Stop};
+use super::operation::{Cutover, FirstConfig, Operation, Stop};
 use super::pgbouncer::PreparedStop;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
@@ -12,6 +12,7 @@ use crate::cluster::{
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::lines::{self, IdleRole};
+use crate::decide::sync_defaults::with_choices;
 use crate::node::ledger::LedgerRecord;
 
 /// Failed attempts to read the end of the WAL after which the epoch ends without it.
@@ -297,7 +298,12 @@ impl Core {
             .founding
             .as_ref()
             .filter(|_| existing.is_some() || source.is_some());
-        let mut first = brought.unwrap_or(&config.bootstrap.dcs).clone();
+        let mut first = match brought {
+            Some(FirstConfig::Own(text)) => text.clone(),
+            // The node file may have been reloaded since the inspection.
+            Some(FirstConfig::Imported(text)) => with_choices(text.clone(), &config.bootstrap.dcs),
+            None => config.bootstrap.dcs.clone(),
+        };
         if let Some(source) = source {
             first = source.suspend(&first)?;
         }
@@ -305,6 +311,7 @@ impl Core {
         let restores = existing.is_none() && config.bootstrap.restores();
         Some(BootstrapOffer {
             config: first,
+            takes_defaults: !matches!(brought, Some(FirstConfig::Own(_))),
             ttl_ms,
             existing,
             restores,

@@ -1,7 +1,7 @@
 //! Patroni's messages about this node's state, each when the state is reached.
 
 use super::observation::Observation;
-use crate::cluster::{Epoch, MemberName, SyncMode};
+use crate::cluster::{Epoch, MemberName, Origin, SyncMode};
 use crate::decide::lines::{NOT_ALLOWED, not_me};
 use crate::decide::slots::is_promotable;
 
@@ -17,6 +17,8 @@ pub(super) struct Lines {
     watched: Option<Epoch>,
     /// This primary acknowledges nothing before a standby is there.
     delays: bool,
+    /// It has been a primary that could acknowledge commits.
+    could_commit: bool,
 }
 
 impl Lines {
@@ -55,6 +57,11 @@ impl Lines {
             && quorum.is_some_and(|quorum| quorum.count == 0 || quorum.is_blocked());
         let begins = delays && !std::mem::replace(&mut self.delays, delays);
         self.delays = delays;
-        begins.then_some(DELAYED)
+        self.could_commit |=
+            observed.is_holder() && !delays && (quorum.is_some() || !settings.synchronous_mode_strict);
+        // Every new cluster waits for its first clone.
+        let is_new =
+            !self.could_commit && matches!(observed.state.primacy.origin(), Some((Origin::Bootstrap, _)));
+        (begins && !is_new).then_some(DELAYED)
     }
 }

@@ -6,7 +6,7 @@ use crate::node::volumes::Volumes;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, Lsn, MemberName, Timeline, transient};
 use matriarch_core::config;
-use matriarch_core::node::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
+use matriarch_core::node::{Before, FirstConfig, LogicalSlots, Operation, OperationResult, SlotWork};
 use matriarch_postgres::{DataDir, Postgres, PostgresError};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,13 +41,13 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
             return Ok((found, None));
         }
         if ops.postgres.data().has_marker() {
-            return Ok((found, saved_configuration(&ops.postgres)?));
+            return Ok((found, saved_configuration(&ops.postgres)?.map(FirstConfig::Own)));
         }
         match ops.postgres.conf().check_place() {
             Ok(()) => {
                 let dcs = &ops.settings.config.bootstrap.dcs;
                 let initial = initial_configuration(&ops.postgres, dcs)?;
-                Ok((found, Some(initial)))
+                Ok((found, Some(FirstConfig::Imported(initial))))
             }
             Err(why) => Ok((DataDir::NotOurs(why.to_string()), None)),
         }
@@ -86,7 +86,7 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
         })?;
         let former = former_rules::with_shared(parameters.access_rules.clone(), &settings);
         former_rules::require_kept(&source, &settings, former)?;
-        initial = parameters.isolate(config);
+        initial = parameters.isolate(config).map(FirstConfig::Imported);
     }
     Ok(OperationResult::Inspected(found, initial))
 }
@@ -121,7 +121,8 @@ fn initial_configuration(postgres: &Postgres, dcs: &str) -> Result<String, Postg
     for why in &found.left_out {
         tracing::warn!("could not import from patroni.dynamic.json in the data directory: {why}");
     }
-    Ok(found.text)
+    let names = postgres.conf().value("synchronous_standby_names")?;
+    Ok(found.adopted(dcs, names.is_some_and(|names| !names.is_empty())))
 }
 
 /// The dynamic configuration that this cluster saved beside its data, if it saved one.

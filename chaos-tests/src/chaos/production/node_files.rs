@@ -113,6 +113,7 @@ impl<'a> NodeFiles<'a> {
                     .witness
                     .map(|node| format!("--witness={}", cluster.nodes[node].name)),
             )
+            .args((cluster.data_nodes().len() == 2).then_some("--strict=no"))
             .args(nodes.map(|node| format!("{}={}", node.name, node.ip)))
             .output()?;
         if !output.status.success() {

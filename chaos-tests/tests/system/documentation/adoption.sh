@@ -100,6 +100,7 @@ step $N1 '4. Start the cluster|2'
 await "a write" app $N1 'CREATE TABLE u (id int)'
 echo "=== no writes for $(($(date +%s%3N) - stopped)) ms"
 healthy
+! on $N1 'matriarch show-config' | grep suspended || fail "strict mode is still suspended"
 step $N1 '4. Start the cluster|3'
 compare $N1 "$MANAGED"
 ! on $N1 "pg_ctlcluster $VERSION main start" 2>"$WORK/refusal" && grep -q disabled "$WORK/refusal" || fail "Debian may start the server"

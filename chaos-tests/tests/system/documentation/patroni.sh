@@ -88,7 +88,8 @@ on $N3 'kill -STOP $(cat /run/matriarch.pid)'
 step $N1 'Migration procedure|6'
 sleep 3
 on $N3 'kill -CONT $(cat /run/matriarch.pid)'
-healthy
+# The client's session is older than the commit hold, until the switchover ends it.
+await "the adoption" on $N1 '(matriarch status || true) | grep -x "WARNING: cluster .*: commits-cancelable"'
 for machine in $N1 $N2 $N3; do step $machine 'Migration procedure|7'; done
 await "the expiry of the leader key" sh -c "curl -s $N1:2379/v2/keys/postgresql-common/$VERSION-main/leader | grep 'Key not found'"
 sleep 2

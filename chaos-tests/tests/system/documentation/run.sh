@@ -124,7 +124,7 @@ await "the last row on node1" on $N1 "[ \"\$(sudo -u postgres psql -XAt app -c '
 crash $N2
 crash $N3
 run $N1 'runbook.md|Recovery from one surviving node|1' cluster1
-await "a primary" sql 'SELECT 1'
+await "a primary without a standby" reports $N1 status synchronous_mode_strict_suspended
 run $N2 'runbook.md|Recovery from one surviving node|2'
 on $N3 "$(block 'runbook.md|Recovery from one surviving node|2' | sed s/node2/node3/g)"
 check

@@ -157,6 +157,7 @@ bootstrap:
   dcs:
     ttl: 2
     synchronous_mode: quorum
+    synchronous_mode_strict: true
     postgresql:
       use_pg_rewind: true
       use_slots: true

@@ -51,14 +51,18 @@ impl Layout {
             .map(|(site, _)| site.as_str())
     }
 
-    /// Whether the nodes with data are at several sites.
-    pub(super) fn spreads(&self, nodes: &[Member]) -> bool {
+    /// How many of these nodes have data.
+    pub(super) fn data_nodes(&self, nodes: &[Member]) -> usize {
+        nodes.iter().filter(|node| !self.is_witness(node)).count()
+    }
+
+    /// At how many sites they are.
+    pub(super) fn data_sites(&self, nodes: &[Member]) -> usize {
         let with_data = nodes.iter().filter(|node| !self.is_witness(node));
         with_data
             .filter_map(|node| self.site_of(node))
             .collect::<BTreeSet<_>>()
             .len()
-            > 1
     }
 
     /// A warning for each site without which these nodes have no majority, or no data.

@@ -12,6 +12,7 @@
 mod certificates;
 mod layout;
 mod pgbouncer;
+mod replication;
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
@@ -113,6 +114,12 @@ struct NewCluster {
     /// File with the passphrase of the repository, or - for standard input
     #[arg(long, value_name = "FILE", requires = "repository")]
     passphrase_file: Option<PathBuf>,
+    /// Whether commits wait while there is no standby (synchronous_mode_strict); the default with three data nodes, and required with two
+    #[arg(long, value_name = "yes|no", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true, conflicts_with = "from_backup")]
+    strict: Option<bool>,
+    /// With --from-backup: accept commits that only the primary has, until the first standby has been cloned
+    #[arg(long, requires = "from_backup")]
+    suspend_strict: bool,
 }
 
 /// Name and host of a node.
@@ -240,7 +247,7 @@ impl Init {
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
             return Err(refused!(
-                "{} belongs to an existing cluster, but --proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir and the backup options apply only to a new one. \
+                "{} belongs to an existing cluster, but --proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict and the backup options apply only to a new one. \
                  Hint: a node that is added with --from inherits them; to change them, edit the node files on the nodes; \
                  `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
                 dir.display()
@@ -280,10 +287,11 @@ impl Init {
                 "all nodes are witnesses. Hint: at least one must run PostgreSQL"
             ));
         }
-        if known.is_empty() && template.is_none() {
+        if known.is_empty() && template.is_none() && !self.renew {
             for warning in self.layout.warnings(&wanted) {
                 console.note(&warning);
             }
+            replication::choose(&mut self.new, self.layout.data_nodes(&wanted), console)?;
         }
         let mut secrets = Secrets::new();
         if let Some(file) = &self.new.passphrase_file {
@@ -552,11 +560,11 @@ impl Init {
         } else {
             String::new()
         };
-        let cross_site = if self.layout.spreads(all) {
-            "    synchronous_cross_site: remote_only   # that standby is at another site\n"
-        } else {
-            ""
-        };
+        let modes = replication::lines(
+            &self.new,
+            self.layout.data_nodes(all),
+            self.layout.data_sites(all),
+        );
         let data_dir = self.new.data_dir.clone();
         let data_dir = data_dir.unwrap_or_else(|| Path::new(DEBIAN_HOME).join(scope));
         let bin_dir = self.new.bin_dir.as_ref();
@@ -594,8 +602,7 @@ restapi:
 bootstrap:
 {from_backup}  dcs:
     ttl: 2                      # duration of the primary's lease in seconds; determines the failover time
-    synchronous_mode: quorum    # commits wait for one standby, so a failover loses no acknowledged commit
-{cross_site}    postgresql:
+{modes}    postgresql:
       use_pg_rewind: true
       use_slots: true
       parameters:

@@ -10,7 +10,7 @@
   run_once: true
 
 - ansible.builtin.import_tasks: wait.yml
-  vars: {ignored: "{{ matriarch_accepted_warnings + ['binary-outdated', 'version-mismatch'] }}"}
+  vars: {ignored: "{{ matriarch_accepted_warnings + ['binary-outdated', 'version-mismatch', 'synchronous-mode-unset'] }}"}
 
 - name: Restart what runs an old binary
   when: outdated != []
@@ -28,5 +28,11 @@
       when: inventory_hostname in outdated | intersect(witnesses)
       throttle: 1
 
+# A cluster of an earlier release keeps its replication settings, which does not make its update a failure.
 - ansible.builtin.import_tasks: wait.yml
-  vars: {ignored: "{{ matriarch_accepted_warnings }}"}
+  vars: {ignored: "{{ matriarch_accepted_warnings + ['synchronous-mode-unset'] }}"}
+
+- name: Report replication settings that were never chosen
+  ansible.builtin.debug: {msg: "{{ item.message }}. Hint: {{ item.hint }}"}
+  loop: "{{ (matriarch_status.stdout | from_json).conditions | selectattr('code', '==', 'synchronous-mode-unset') | list }}"
+  run_once: true
