@@ -73,6 +73,9 @@ pub struct CopyPlan {
     pub exempt: Vec<String>,
     /// Logical slots that a client has created here under the name of one of the primary. They must not be mistaken for it.
     pub namesakes: Vec<String>,
+    /// Logical copies that stand beyond their originals, because a client has read from the copy or put the original back. They would
+    /// skip changes.
+    pub ahead: Vec<String>,
     /// Whether a copy that only PostgreSQL can drop retains too much WAL.
     pub is_overdrawn: bool,
     /// Why slots get no copy.
@@ -80,7 +83,7 @@ pub struct CopyPlan {
 }
 
 impl CopyPlan {
-    /// The plan for a standby with the slots `ours`. `theirs`: those of the primary, if it has answered. No copy of an unlisted slot
+    /// The plan for a standby with the slots `ours`. `theirs`: those of the primary, read afterward, if it has answered. No copy of an unlisted slot
     /// retains more than `wal_limit` bytes.
     pub fn new(
         work: &SlotWork,
@@ -152,6 +155,17 @@ impl CopyPlan {
             } else {
                 room -= 1;
                 plan.followed.insert(name.clone(), original.kind());
+            }
+        }
+        for name in plan.followed.keys() {
+            let confirmed = |listing: &SlotListing| listing.slots.get(name)?.confirmed;
+            // Up to the fork, a consumer may have confirmed more to the former primary than the copy on the new one knew.
+            if let Some(theirs) = theirs
+                && theirs.timeline == work.timeline
+                && let Some(original) = confirmed(theirs)
+                && confirmed(ours) > work.fork.max(Some(original))
+            {
+                plan.ahead.push(name.clone());
             }
         }
         for (name, slot) in &ours.slots {
@@ -270,6 +284,28 @@ mod tests {
         work.owners.primary_until = Some(Lsn(950));
         assert_eq!(outcome(&work, both, Some(both)), "barman cdc / ");
         assert_eq!(outcome(&work, both, Some("")), " / cdc");
+    }
+
+    #[test]
+    fn a_copy_may_be_ahead_of_its_original_only_up_to_the_fork() {
+        let is_ahead = |own, original, fork: Option<u64>| {
+            let at = |lsn| {
+                let mut slots = listing("cdc:logical:copy");
+                slots.slots.get_mut("cdc").unwrap().confirmed = Some(Lsn(lsn));
+                slots
+            };
+            let fork = fork.map(Lsn);
+            let plan = CopyPlan::new(
+                &SlotWork { fork, ..work() },
+                16,
+                &at(own),
+                Some(&at(original)),
+                500,
+            );
+            plan.ahead == ["cdc"]
+        };
+        assert!(is_ahead(920, 910, None) && is_ahead(920, 910, Some(915)));
+        assert!(!is_ahead(910, 910, None) && !is_ahead(920, 910, Some(920)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::slot_copies::SlotOwners;
 use crate::backoff::Backoff;
 use crate::cluster::{
     Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Quorum, Report, RestartPhase, RollingRestart,
-    Settings, Work, is_internal_slot,
+    Settings, Timeline, Work, is_internal_slot,
 };
 use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
 use crate::decide::sync::may_acknowledge;
@@ -140,6 +140,10 @@ pub struct SlotWork {
     pub reported: BTreeMap<String, String>,
     /// Sets of members' slots, each of which suffices to hold a logical consumer back.
     pub quorums: Vec<BTreeSet<String>>,
+    /// The agreed timeline.
+    pub timeline: Option<Timeline>,
+    /// Where it began.
+    pub fork: Option<Lsn>,
     /// Whether the cluster is paused, so that nothing is dropped.
     pub is_paused: bool,
     /// On a standby: whether the primary may have slots that are not members'.
@@ -553,6 +557,8 @@ fn common_work(
         owners: owners(observed, primary_until(observed, ledger)),
         reported,
         quorums: sufficient_slots(&observed.state),
+        timeline: observed.state.timeline(),
+        fork: observed.state.timelines.last().map(|last| last.switch),
         is_paused: observed.state.pause.is_on(),
         ..SlotWork::default()
     }

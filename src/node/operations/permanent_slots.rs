@@ -80,6 +80,12 @@ pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Resul
         );
     }
     drop_each(ops, &plan.obsolete, &mut problems).await;
+    for name in plan.ahead.iter().filter(|name| !synced.contains(name)) {
+        tracing::warn!(
+            "replacing this standby's copy of replication slot {name}, which is ahead of the primary's"
+        );
+        problems.note(name, server.drop_forcibly(name).await);
+    }
     follow_physical(ops, work, &plan, (&ours, theirs.as_ref()), &mut problems).await;
     let (_, followed) = by_type(&plan.followed);
     let mut logical = if let Some(theirs) = &theirs {
@@ -305,7 +311,7 @@ async fn note_copies(
         // Any other exempt slot with a note is a copy that has yet to be dropped.
         let is_released = plan.exempt.contains(name) && (slot.is_synced || slot.note == Some(SlotNote::Lost));
         let note = match (theirs, original) {
-            _ if plan.namesakes.contains(name) => Some(SlotNote::Lost),
+            _ if plan.namesakes.contains(name) || plan.ahead.contains(name) => Some(SlotNote::Lost),
             (Some(theirs), Some(original)) if is_followed && is_usable(original) => {
                 theirs.note_for(original, &work.quorums)
             }
