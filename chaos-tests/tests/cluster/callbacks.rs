@@ -235,12 +235,13 @@ async fn a_failing_pre_promote_script_leaves_the_promotion_to_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_post_bootstrap_script_aborts_the_bootstrap_and_a_retry_succeeds() {
-    let mut cluster = TestCluster::new(3, Options::default());
+    let options = Options::synchronous("quorum").with("synchronous_mode_strict: true");
+    let mut cluster = TestCluster::new(3, options);
     let shared = cluster.dir().to_owned();
     for node in &cluster.nodes {
         let text = format!(
             "test -n \"$PGPASSFILE\" || exit 2\n[ -e {0}/tried ] || {{ touch {0}/tried; exit 1; }}\n\
-             psql \"$1\" -qc 'CREATE TABLE made_by_script ()'\n",
+             psql \"$1\" -qc 'SET synchronous_commit = on; CREATE TABLE made_by_script ()'\n",
             shared.display()
         );
         let path = script(node, "boot.sh", &text);

@@ -7,7 +7,7 @@ use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites;
 use super::sync::may_acknowledge;
 use super::view::View;
-use crate::cluster::{Act, BootstrapOffer, CrossSite, Member, Refusal, State, refusal};
+use crate::cluster::{Act, BootstrapOffer, CrossSite, Member, MemberName, Refusal, State, refusal};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
@@ -121,7 +121,14 @@ pub(super) fn resume(view: &View<'_>) -> Option<Verdict> {
     }
     healthy_epoch(view)?;
     let quorum = state.sync.current()?;
-    let has_standby = quorum.count > 0 && !quorum.is_blocked() && view.holding()?.report.serves;
+    let primary = view.holding()?;
+    // An operator suspends strict mode because commits wait, possibly for standbys that have yet to be dropped.
+    let advances = |name: &&MemberName| {
+        view.fresh(name)
+            .is_some_and(|standby| primary.sampled_at().since(standby.streamed_at) < view.max_report_age_ms())
+    };
+    let advancing = quorum.members.keys().filter(advances).count();
+    let has_standby = quorum.count > 0 && advancing >= quorum.count as usize && primary.report.serves;
     let needs_other_site =
         view.settings.synchronous_cross_site == CrossSite::RemoteOnly && !sites::crosses(state, quorum);
     if !has_standby || needs_other_site {

@@ -69,11 +69,26 @@ pub(super) async fn bootstrap(
         start_as_primary(&ops, settings, epoch, deadline).await?;
         ops.postgres.create_roles(&ops.session, create).await?;
         if create {
-            ops.scripts().post_bootstrap().await?;
+            Box::pin(run_script(&ops, &wanted)).await?;
         }
         Ok(None)
     };
     in_epoch(&ops, epoch, work).await
+}
+
+/// Runs `post_bootstrap`. No standby is cloned before it has ended, so its commits must not wait for one, whatever its client sets.
+async fn run_script(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
+    if wanted.is_nameless() || ops.settings.config.bootstrap.post_bootstrap.is_none() {
+        return Ok(ops.scripts().post_bootstrap().await?);
+    }
+    let alone = DesiredConfig {
+        names: None,
+        ..wanted.clone()
+    };
+    ops.configure_verified(&alone).await?;
+    ops.scripts().post_bootstrap().await?;
+    ops.configure_verified(wanted).await?;
+    Ok(ops.session.arm().await?)
 }
 
 /// Restores a backup, and replays its WAL up to the target.
