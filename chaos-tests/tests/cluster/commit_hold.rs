@@ -126,8 +126,8 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
     let mut cluster = generated::cluster(3, "--proxy", |file| {
         let dynamic = &mut file["bootstrap"]["dcs"];
         dynamic["synchronous_standby_timeout"] = 120.into();
-        // A restart of the daemon must fit into a lease.
-        dynamic["ttl"] = 15.into();
+        // A crashed primary is then restarted in place, and a restart of its daemon fits into a lease.
+        dynamic["ttl"] = 20.into();
         dynamic["postgresql"]["parameters"]["max_prepared_transactions"] = 5.into();
         file["postgresql"]["parameters"]["shared_preload_libraries"] = "pg_stat_statements".into();
     })
@@ -256,6 +256,8 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
 /// Crash recovery makes a waiting commit visible.
 async fn a_restart_shows_no_row_before_a_standby_has_it(cluster: &mut TestCluster, primary: usize) {
     const ROW: &str = "SELECT FROM t WHERE id = -1000";
+    // A standby would take over rather than wait for a long recovery.
+    cluster.sql("CHECKPOINT").await;
     let freeze = |standby: &usize| cluster.nodes[*standby].postgres.freeze_receiver();
     let receivers: Vec<i32> = cluster.others(primary).iter().map(freeze).collect();
     let direct = cluster.nodes[primary].postgres.client_config();

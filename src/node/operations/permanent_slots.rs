@@ -379,15 +379,17 @@ pub(super) async fn give_up_unproven(
     Ok(left)
 }
 
-/// The same for a standby that is down, as far as its notes tell. [`give_up_unproven`] follows once it accepts connections.
-pub(super) async fn remove_unproven(ops: &PostgresOps, proof: ForkProof) -> Result<(), Failure> {
+/// Removes the logical copies of a standby that is down because it did not open: it could not compare them with the primary's slots.
+/// [`give_up_unproven`] finds those without a note once it accepts connections.
+pub(super) async fn remove_uncompared(ops: &PostgresOps) -> Result<(), Failure> {
     let files = SlotFiles(ops.postgres.clone());
     blocking(move || {
-        for (name, note) in files.logical_notes()? {
-            if let Some(why) = proof.objection(Some(note)) {
-                report_loss(&name, why);
-                files.remove(&name)?;
-            }
+        for name in files.logical_notes()?.into_keys() {
+            report_loss(
+                &name,
+                "this standby accepted no connections, and could not maintain its copy",
+            );
+            files.remove(&name)?;
         }
         Ok(())
     })

@@ -56,7 +56,7 @@ pub(super) async fn promote(
             has_logical_slots,
         } = match standby {
             Standby::Stopped => {
-                permanent_slots::remove_unproven(&ops, proof).await?;
+                permanent_slots::remove_uncompared(&ops).await?;
                 Box::pin(start(&ops, &wanted, epoch, min_lsn, &mut deadline)).await?
             }
             _ => prepare(&ops, &wanted, standby == Standby::Armed, can_reload, min_lsn).await?,

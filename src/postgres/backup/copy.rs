@@ -567,11 +567,9 @@ fn configure(
         files::replace(&data.join(name), "", owner)?;
     }
     files::remove_file(&data.join("standby.signal"))?;
-    if control.standby {
-        // A standby's copy of a logical slot may be incomplete.
-        files::remove_tree(&data.join("pg_replslot"))?;
-        files::make_private_dir(&data.join("pg_replslot"), owner)?;
-    }
+    // The consumer of a slot in former data may since have received changes that this recovery gives up.
+    files::remove_tree(&data.join("pg_replslot"))?;
+    files::make_private_dir(&data.join("pg_replslot"), owner)?;
     postgres.wal().skip_timelines(
         &data.join("pg_wal"),
         attempt.source,
