@@ -79,7 +79,7 @@ pub(super) async fn bootstrap(
 /// Runs `post_bootstrap`. No standby is cloned before it has ended, so its commits must not wait for one, whatever its client sets.
 async fn run_script(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
     if wanted.is_nameless() || ops.settings.config.bootstrap.post_bootstrap.is_none() {
-        return Ok(ops.scripts().post_bootstrap().await?);
+        return ops.scripts().post_bootstrap().await;
     }
     let alone = DesiredConfig {
         names: None,
