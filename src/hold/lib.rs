@@ -18,6 +18,7 @@
 #![cfg(not(test))]
 #![no_std]
 
+mod feedback;
 mod login;
 mod session_state;
 
@@ -134,6 +135,9 @@ unsafe extern "C" fn Pg_magic_func() -> *const Magic {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _PG_init() {
     unsafe {
+        if feedback::is_stand_in() {
+            return feedback::install();
+        }
         // A parallel worker loads the libraries of its leader, and commits nothing.
         if MyProcPort.is_null() {
             return;

@@ -10,13 +10,18 @@ use core::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 const PGC_INTERNAL: c_int = 0;
 const GUC_NO_SHOW_ALL: c_int = 4;
+const OAT_FUNCTION_EXECUTE: c_int = 4;
+const SETSEED: u32 = 1_599;
 const FIRST_USER_OID: u32 = 16_384;
-/// The number of functions that are remembered. Further ones are recorded as OID 0, which no function has.
+/// The number of functions that are remembered. Further ones are recorded as [`UNKNOWN`].
 const MAX_FUNCTIONS: usize = 1_024;
+/// No function has this OID, so a session that has used it is not moved.
+const UNKNOWN: u32 = 0;
 
 type Show = unsafe extern "C" fn() -> *const c_char;
 type NeedsHook = unsafe extern "C" fn(u32) -> bool;
 type FunctionHook = unsafe extern "C" fn(c_int, *const Function, Pointer);
+type AccessHook = unsafe extern "C" fn(c_int, u32, u32, c_int, Pointer);
 
 /// The beginning of `FmgrInfo`.
 #[repr(C)]
@@ -50,6 +55,7 @@ unsafe extern "C" {
     static TransactionXmin: u32;
     static mut needs_fmgr_hook: Option<NeedsHook>;
     static mut fmgr_hook: Option<FunctionHook>;
+    static mut object_access_hook: Option<AccessHook>;
 }
 
 /// The user-defined functions that this session has looked up, each with the oldest transaction that was running at the first time.
@@ -59,6 +65,7 @@ static COUNT: AtomicUsize = AtomicUsize::new(0);
 static mut UNUSED_VALUES: [*mut c_char; 2] = [null_mut(); 2];
 static mut NEXT_NEEDS_HOOK: Option<NeedsHook> = None;
 static mut NEXT_FUNCTION_HOOK: Option<FunctionHook> = None;
+static mut NEXT_ACCESS_HOOK: Option<AccessHook> = None;
 
 pub(crate) unsafe fn install() {
     unsafe {
@@ -76,6 +83,8 @@ pub(crate) unsafe fn install() {
         needs_fmgr_hook = Some(on_lookup);
         NEXT_FUNCTION_HOOK = fmgr_hook;
         fmgr_hook = Some(on_call);
+        NEXT_ACCESS_HOOK = object_access_hook;
+        object_access_hook = Some(on_access);
     }
 }
 
@@ -104,11 +113,11 @@ fn used() -> impl Iterator<Item = (u32, u32)> {
 }
 
 unsafe fn remember(oid: u32) {
-    if oid < FIRST_USER_OID || used().any(|(known, _)| known == oid) {
+    if (1..FIRST_USER_OID).contains(&oid) || used().any(|(known, _)| known == oid) {
         return;
     }
     let Some([free, xmin]) = FUNCTIONS.get(COUNT.load(Relaxed)) else {
-        return FUNCTIONS[0][0].store(0, Relaxed);
+        return FUNCTIONS[0][0].store(UNKNOWN, Relaxed);
     };
     free.store(oid, Relaxed);
     xmin.store(unsafe { TransactionXmin }, Relaxed);
@@ -129,6 +138,18 @@ unsafe extern "C" fn on_call(event: c_int, function: *const Function, argument: 
         remember((*function).oid);
         if let Some(next) = NEXT_FUNCTION_HOOK {
             next(event, function, argument);
+        }
+    }
+}
+
+/// PostgreSQL calls this for built-in functions too. The seed of `random()` cannot be read.
+unsafe extern "C" fn on_access(access: c_int, catalog: u32, oid: u32, part: c_int, argument: Pointer) {
+    unsafe {
+        if access == OAT_FUNCTION_EXECUTE && oid == SETSEED {
+            remember(UNKNOWN);
+        }
+        if let Some(next) = NEXT_ACCESS_HOOK {
+            next(access, catalog, oid, part, argument);
         }
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   postgresql.conf --include_if_exists--> <dir>/matriarch_hold.conf --session_preload_libraries--> <dir>/matriarch_hold.so
+//!                                                                    --dynamic_library_path------> <dir>/matriarch_hold.d
 //! ```
 //!
 //! A library that cannot be loaded fails every login. So only the settings file beside the library names it, and only after a trial with
-//! this major version. Neither file is in the data directory: a copy of that finds either both or no setting.
+//! this major version. No file is in the data directory: a copy of that finds either all or no setting.
 
 use crate::conf::syntax;
 use crate::{Postgres, PostgresError, Session, files};
@@ -21,6 +22,10 @@ const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libmatriarch_ho
 const LIBRARY_FILE: &str = "matriarch_hold.so";
 /// Its name during a trial.
 const STAGED_FILE: &str = "matriarch_hold.new.so";
+/// The directory of a copy that subscriptions load. A link would not do: PostgreSQL initializes a file only once.
+const STAND_IN_DIR: &str = "matriarch_hold.d";
+const STAND_IN_FILE: &str = "libpqwalreceiver.so";
+const SEARCH_PATH: &str = "dynamic_library_path";
 const SETTINGS_FILE: &str = "matriarch_hold.conf";
 const HEAD: &str = "# Written by Matriarch. Reload PostgreSQL if you remove this directory.\n";
 pub(crate) const PARAMETER: &str = "session_preload_libraries";
@@ -86,8 +91,12 @@ impl CommitHold {
     /// Whether PostgreSQL's user can map the library, and it is this release's; blocking.
     pub fn is_intact(&self) -> bool {
         let _as_owner = files::as_owner();
-        let is_same = std::fs::read(self.dir.join(LIBRARY_FILE)).is_ok_and(|bytes| bytes == LIBRARY);
-        is_same && !is_noexec(&self.dir)
+        let is_same = |file: PathBuf| std::fs::read(file).is_ok_and(|bytes| bytes == LIBRARY);
+        is_same(self.dir.join(LIBRARY_FILE)) && is_same(self.stand_in()) && !is_noexec(&self.dir)
+    }
+
+    fn stand_in(&self) -> PathBuf {
+        self.dir.join(STAND_IN_DIR).join(STAND_IN_FILE)
     }
 
     /// Installs or repairs the library, and adds it to the operator's. A running server is reloaded if that changes its settings.
@@ -122,8 +131,12 @@ impl CommitHold {
                 }
                 LibraryTrial::Login(session) => session.connections.try_library(&list_item(&staged)).await?,
             }
-            self.blocking(move |hold| files::rename(&staged, &hold.dir.join(LIBRARY_FILE)))
-                .await?;
+            self.blocking(move |hold| {
+                files::make_private_dir(&hold.dir.join(STAND_IN_DIR), hold.postgres.owner())?;
+                files::replace(&hold.stand_in(), LIBRARY, hold.postgres.owner())?;
+                files::rename(&staged, &hold.dir.join(LIBRARY_FILE))
+            })
+            .await?;
         }
         self.blocking(|hold| {
             let mut is_reloaded = lock();
@@ -201,14 +214,23 @@ impl CommitHold {
 
     fn enabling_settings(&self) -> Result<String, PostgresError> {
         let settings = syntax::settings(&self.postgres.setup().main_conf(), 0)?;
-        let is_operators =
-            |setting: &&syntax::Setting| setting.name == PARAMETER && !setting.file.ends_with(SETTINGS_FILE);
-        let ours = list_item(&self.dir.join(LIBRARY_FILE));
-        let list = match settings.iter().rfind(is_operators).map(syntax::Setting::value) {
-            Some(theirs) if !theirs.trim().is_empty() => format!("{theirs}, {ours}"),
-            _ => ours,
+        let operators = |name: &str| {
+            let mut own = settings.iter().filter(|it| !it.file.ends_with(SETTINGS_FILE));
+            let value = own.rfind(|it| it.name == name).map(syntax::Setting::value);
+            value.filter(|value| !value.trim().is_empty())
         };
-        Ok(self.enabling_head() + &syntax::line(PARAMETER, &list))
+        let ours = list_item(&self.dir.join(LIBRARY_FILE));
+        let list = operators(PARAMETER).map_or(ours.clone(), |theirs| format!("{theirs}, {ours}"));
+        let stand_ins = self.dir.join(STAND_IN_DIR);
+        let stand_ins = stand_ins.to_string_lossy();
+        if stand_ins.contains(':') {
+            return Err(PostgresError::Misconfigured(format!(
+                "{SEARCH_PATH} cannot name {stand_ins}, which contains a colon"
+            )));
+        }
+        let theirs = operators(SEARCH_PATH).unwrap_or_else(|| "$libdir".into());
+        let path = syntax::line(SEARCH_PATH, &format!("{stand_ins}:{theirs}"));
+        Ok(self.enabling_head() + &syntax::line(PARAMETER, &list) + &path)
     }
 
     fn write_settings(&self, text: &str) -> Result<(), PostgresError> {

@@ -59,8 +59,6 @@ pub(crate) struct Identity {
     pub(crate) credentials: Credentials,
     /// A digest of the defaults from `ALTER ROLE` and `ALTER DATABASE`.
     pub(crate) defaults: Vec<u8>,
-    /// Whether its default `client_min_messages` may be `error`.
-    pub(crate) hides_warnings: bool,
     pub(crate) origin: Origin,
     pub(crate) startup: Startup,
     /// How the client has authenticated.
@@ -151,7 +149,6 @@ impl Authentication<'_> {
                 _ => credentials,
             },
             defaults: role.defaults,
-            hides_warnings: role.hides_warnings,
             origin: self.client.origin(),
             startup: self.startup.clone(),
             demand,

@@ -149,9 +149,6 @@ impl Handshake {
                 if self.port == Port::Rw && !startup.is_replication {
                     tracker.follow_text();
                 }
-                if identity.as_ref().is_some_and(|identity| identity.hides_warnings) {
-                    tracker.hide_warnings();
-                }
                 return self.start_relay(connection, tracker, identity).zip(Some(slots));
             }
             Err(Rejection::Closed | Rejection::Repeat(_)) => return None,

@@ -14,13 +14,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::Client;
+use tokio_postgres::types::Type;
 
 /// A completion that is not proven within this time is not reported to the client.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the delay of a cancel request.
 const CANCEL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between two checks of the standbys' positions.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The first interval between two checks of the standbys' positions. It doubles up to [`RETRY_INTERVAL`].
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The interval between two attempts at a primary that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The capacity of the request queue.
@@ -221,22 +222,24 @@ async fn prove(client: Option<Arc<Client>>) -> bool {
         return false;
     };
     let position: String = match client
-        .query_one(FLUSH_LSN, &[])
+        .query_typed_one(FLUSH_LSN, &[])
         .await
         .and_then(|row| row.try_get(0))
     {
         Ok(position) => position,
         Err(_) => return false,
     };
+    let mut pause = POLL_INTERVAL;
     loop {
         match client
-            .query_one(IS_REPLICATED, &[&position])
+            .query_typed_one(IS_REPLICATED, &[(&position, Type::TEXT)])
             .await
             .and_then(|row| row.try_get(0))
         {
             Ok(true) => return true,
-            Ok(false) => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(false) => tokio::time::sleep(pause).await,
             Err(_) => return false,
         }
+        pause = RETRY_INTERVAL.min(2 * pause);
     }
 }

@@ -11,10 +11,7 @@ SELECT role.rolpassword, role.rolsuper,
             AND (entry NOT LIKE 'role=%' OR pg_has_role(role.oid, to_regrole(quote_ident(substr(entry, 6)))::oid,
                 CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END) IS NOT FALSE)
         ORDER BY setdatabase, setrole, entry)::text)),
-    pg_conf_load_time(),
-    current_setting('client_min_messages') = 'error' OR EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
-        WHERE setrole IN (0, role.oid) AND setdatabase IN (0, database.oid)
-            AND entry COLLATE "C" ~* '^client_min_messages=(error|fatal|panic)')
+    pg_conf_load_time()
 FROM (SELECT $1::name AS name, $2::name AS database) AS asked
 LEFT JOIN pg_authid AS role ON role.rolname = asked.name
 LEFT JOIN pg_database AS database ON database.datname = asked.database

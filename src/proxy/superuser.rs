@@ -80,8 +80,6 @@ pub(crate) struct RoleRecord {
     pub(crate) defaults: Vec<u8>,
     /// When the server last read its configuration files.
     pub(crate) loaded_at: SystemTime,
-    /// Whether its default `client_min_messages` may be `error`.
-    pub(crate) hides_warnings: bool,
 }
 
 /// An open connection and its prepared query for roles.
@@ -210,7 +208,6 @@ impl SuperuserConnections {
             ),
             defaults: row.try_get(3).ok()?,
             loaded_at: row.try_get(4).ok()?,
-            hides_warnings: row.try_get(5).ok()?,
         })
     }
 
@@ -534,8 +531,7 @@ async fn connect(
         .application_name(application)
         .options(format!(
             "{} -c statement_timeout={}",
-            // The query for a role reads it.
-            Rights::Superuser.options_with(None, "client_min_messages", None),
+            Rights::Superuser.options(None),
             TIMEOUT.as_millis()
         ));
     if let Some(password) = &asker.password {

@@ -203,15 +203,19 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
             "BEGIN; SET LOCAL client_min_messages = error; INSERT INTO more VALUES (0)",
             "COMMIT",
         ),
+        (
+            WITHOUT_HOLD,
+            "postgres",
+            "BEGIN; SELECT set_config('client_min' || '_messages', 'error', false); INSERT INTO more VALUES (0)",
+            "COMMIT",
+        ),
     ] {
         let mut config = through_proxy(node);
         config.options(options).dbname(database);
         proxied.push(Waiting::start(&cluster, primary, &config, before, text).await);
     }
-    for options in [WITHOUT_HOLD, "-c client_min_messages=error"] {
-        let reader = connect(through_proxy(node).options(options)).await;
-        reader.batch_execute("SELECT 1").await.unwrap();
-    }
+    let reader = connect(through_proxy(node).options("-c client_min_messages=error")).await;
+    reader.batch_execute("SELECT 1").await.unwrap();
     for waiting in &proxied {
         waiting.signal(node, "pg_cancel_backend").await;
     }
@@ -354,7 +358,7 @@ async fn the_library_joins_those_of_the_operator_and_is_repaired_or_unset() {
     cluster
         .sql("ALTER SYSTEM SET session_preload_libraries = auto_explain")
         .await;
-    await_status(&cluster, 1, 1, "is set for the whole server, role replicator").await;
+    await_status(&cluster, 1, 1, "library for the whole server, role replicator").await;
     cluster.sql("ALTER ROLE replicator RESET ALL").await;
     cluster.sql("ALTER SYSTEM RESET ALL").await;
     let change = r#"{"postgresql": {"parameters": {"session_preload_libraries": "passwordcheck"}}}"#;

@@ -82,7 +82,7 @@ async fn idle_session(node: &Node, number: usize) -> (Client, tokio_postgres::St
 }
 
 /// What creates an object, how a session uses it, what then happens to it, and whether that session is moved.
-const CHANGES: [(&str, &str, &str, bool); 5] = [
+const CHANGES: [(&str, &str, &str, bool); 6] = [
     (
         "CREATE VIEW gone AS SELECT set_config('app.gone', '1', false)",
         "TABLE gone",
@@ -112,6 +112,12 @@ const CHANGES: [(&str, &str, &str, bool); 5] = [
          CREATE TABLE t (); CREATE TRIGGER t AFTER INSERT ON t EXECUTE FUNCTION fired()",
         "INSERT INTO t DEFAULT VALUES",
         "DROP FUNCTION fired CASCADE",
+        false,
+    ),
+    (
+        "CREATE VIEW seeding AS SELECT setseed(0)::text",
+        "TABLE seeding",
+        "DROP VIEW seeding",
         false,
     ),
 ];

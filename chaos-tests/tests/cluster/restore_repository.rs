@@ -81,7 +81,19 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     let mut lost = TestCluster::new(1, options());
     lost.use_repository(None);
     lost.edit_files(|text| text.replace("\n  pg_hba:\n", &format!("\n{restricted}")));
-    start(&mut lost).await;
+    let use_pgbouncer = |cluster: &TestCluster, rules: &str| {
+        const SECTION: &str = "notify:\n  pgbouncer: {address: /nonexistent, username: pgbouncer_auth, password: s3cret, auth_query: true}\n";
+        cluster.edit_files(|text| format!("{}{SECTION}", text.replace(SECTION, "")));
+        std::fs::write(
+            cluster.nodes[0].file().with_file_name("pgbouncer-hba.conf"),
+            rules,
+        )
+        .unwrap();
+    };
+    use_pgbouncer(&lost, "# Clients.\nhost all bob all reject\n");
+    // No PgBouncer runs, so the cluster is never healthy.
+    lost.nodes[0].start();
+    lost.await_first_backup().await;
     let info = lost.dir().join("repository/backup/main/backup.info");
     let is_saved =
         async || std::fs::read_to_string(&info).is_ok_and(|text| text.contains("matriarch-parameters"));
@@ -91,10 +103,12 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     let mut single = TestCluster::new(1, options());
     single.use_repository(Some(&copy_repository(&lost)));
     single.edit_files(|text| text.replace("bootstrap:\n", "bootstrap:\n  from_backup: latest\n"));
+    use_pgbouncer(&single, "host all all all md5\n");
     single.nodes[0].start();
-    await_refusal(&single, "other rules in postgresql.pg_hba").await;
+    await_refusal(&single, "other rules in pgbouncer-hba.conf and postgresql.pg_hba").await;
     let shown = std::fs::read_to_string(single.nodes[0].dir.join("raft/former-rules.yml")).unwrap();
-    assert!(shown.contains(REJECT), "{shown}");
+    assert!(shown.contains(REJECT) && shown.contains("bob"), "{shown}");
+    use_pgbouncer(&single, "host  all  bob  all  reject\r\n");
     restart_with(&mut single, "  pg_hba:\n", &restricted);
     single.await_converged(STARTUP_S).await;
     let rejected = "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'";

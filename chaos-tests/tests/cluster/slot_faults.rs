@@ -306,6 +306,51 @@ async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
     cluster.until("the copy is replaced", RETURN_S, is_replaced).await;
 }
 
+/// The position is before the last fork, where a copy may be ahead of its original.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slot_that_was_put_back_skips_no_rows_after_a_switchover() {
+    let (cluster, first) = start_cluster(3).await;
+    let second = cluster.others(first)[0];
+    cluster.sql("CREATE TABLE t (id int)").await;
+    for name in ["cdc", "saved"] {
+        let create = format!("SELECT pg_create_logical_replication_slot('{name}', 'test_decoding')");
+        cluster.sql(&create).await;
+    }
+    await_copies(&cluster, first).await;
+    cluster.sql("INSERT INTO t VALUES (1)").await;
+    cluster.sql(ADVANCE).await;
+    let position = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let consumed = Ok(cluster.sql(position).await);
+    for node in &cluster.nodes {
+        let has_followed = async || node.postgres.sql(position).await == consumed;
+        cluster
+            .until("the copy has advanced", RETURN_S, has_followed)
+            .await;
+    }
+    await_copies(&cluster, first).await;
+    cluster.switch_over(first, second).await;
+    cluster.await_converged(STARTUP_S).await;
+    let put_back =
+        "SELECT pg_drop_replication_slot('cdc'); SELECT pg_copy_logical_replication_slot('saved', 'cdc')";
+    cluster.sql(put_back).await;
+    let body = format!(
+        r#"{{"leader": "{}", "candidate": "{}"}}"#,
+        cluster.nodes[second].name, cluster.nodes[first].name
+    );
+    let is_done = async || {
+        cluster.nodes[second]
+            .rest
+            .request("POST", "/switchover", &body)
+            .await
+            .0
+            == 200
+    };
+    cluster
+        .until("the switchover is accepted", STARTUP_S, is_done)
+        .await;
+    assert_eq!(unread(&cluster, first, "cdc").await.as_deref(), Ok("1"));
+}
+
 /// The number of unread rows in a slot, or PostgreSQL's error.
 async fn unread(cluster: &TestCluster, node: usize, slot: &str) -> Result<String, String> {
     let count = format!(

@@ -148,6 +148,22 @@ async fn a_cluster_that_subscribes_misses_nothing_when_its_primary_is_lost() {
     cluster
         .until("the subscription waits for a standby", RETURN_S, waits)
         .await;
+
+    // Each signal ends the wait of a commit. Neither that worker nor its successor may confirm the row.
+    let worker = "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type LIKE 'logical%'";
+    for signal in ["pg_cancel_backend"; 10]
+        .into_iter()
+        .chain(["pg_terminate_backend"])
+    {
+        let pid = cluster.sql(&format!("SELECT pid {worker}")).await;
+        cluster.sql(&format!("SELECT {signal}({pid})")).await;
+        let is_gone = format!(
+            "SELECT count(*) {worker} AND ({} OR pid <> {pid})",
+            signal == "pg_cancel_backend"
+        );
+        let waits = async || cluster.sql(&is_gone).await == "1";
+        cluster.until("a worker waits again", RETURN_S, waits).await;
+    }
     cluster.nodes[old].kill_all();
     for (node, pid) in standbys.into_iter().zip(frozen) {
         cluster.nodes[node].postgres.discard_receiver(pid);

@@ -159,7 +159,7 @@ pub struct UncoveredSessions {
     pub count: usize,
     /// The process IDs of a few.
     pub pids: Vec<i32>,
-    /// A few of the places whose `session_preload_libraries` omits the library, such as `role app`.
+    /// A few of the places whose settings omit the library, such as `role app`.
     pub overrides: Vec<String>,
 }
 

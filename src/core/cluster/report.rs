@@ -464,6 +464,9 @@ pub struct Report {
     /// Primary: the definition of each logical slot, for comparison with the standbys' copies.
     #[serde(default)]
     pub logical_slots: BTreeMap<String, String>,
+    /// Primary: the identity of each of these, which changes when the slot is created again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slot_identities: BTreeMap<String, u32>,
     /// Primary: the physical slots that clients have created; `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub physical_slots: Option<Vec<String>>,
@@ -535,6 +538,7 @@ impl Report {
             || (&self.unpromotable, self.is_full_of_wal) != (&next.unpromotable, next.is_full_of_wal)
             || self.lacking_slots != next.lacking_slots
             || self.logical_slots != next.logical_slots
+            || self.slot_identities != next.slot_identities
             || self.physical_slots != next.physical_slots
             || self.awaits_slot_restart != next.awaits_slot_restart
             || self.impostors != next.impostors

@@ -226,9 +226,10 @@ fn cancelable_commits(report: &Report) -> Option<Condition> {
     let uncovered = measurements.uncovered.as_ref()?;
     if !uncovered.overrides.is_empty() {
         let places = list(&uncovered.overrides);
-        let text = format!("{RISK}, because session_preload_libraries is set for {places}");
+        let text = format!("{RISK}, because a setting excludes the library for {places}");
         return Some(Condition {
-            hint: "move that setting to postgresql.parameters".to_owned(),
+            hint: "set session_preload_libraries and dynamic_library_path only in postgresql.parameters"
+                .to_owned(),
             ..Condition::quoting(Code::CommitsCancelable, text)
         });
     }

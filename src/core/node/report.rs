@@ -129,6 +129,7 @@ impl Core {
             remote: self.remote_report(observed),
             lacking_slots: self.slots.lacking(observed).into_iter().collect(),
             logical_slots: super::slots::definitions(observed),
+            slot_identities: super::slots::identities(observed),
             physical_slots: super::slots::physical_slots(observed),
             has_exposed_slots: self.slots.has_exposed(observed),
             awaits_slot_restart: self.slots.awaits_restart,

@@ -73,9 +73,9 @@ pub struct CopyPlan {
     pub exempt: Vec<String>,
     /// Logical slots that a client has created here under the name of one of the primary. They must not be mistaken for it.
     pub namesakes: Vec<String>,
-    /// Logical copies that stand beyond their originals, because a client has read from the copy or put the original back. They would
-    /// skip changes.
-    pub ahead: Vec<String>,
+    /// Logical copies of an earlier slot of the same name, and those that a client has read beyond their originals. They would skip or
+    /// repeat changes.
+    pub unfit: Vec<String>,
     /// Whether a copy that only PostgreSQL can drop retains too much WAL.
     pub is_overdrawn: bool,
     /// Why slots get no copy.
@@ -158,14 +158,17 @@ impl CopyPlan {
             }
         }
         for name in plan.followed.keys() {
-            let confirmed = |listing: &SlotListing| listing.slots.get(name)?.confirmed;
-            // Up to the fork, a consumer may have confirmed more to the former primary than the copy on the new one knew.
-            if let Some(theirs) = theirs
-                && theirs.timeline == work.timeline
-                && let Some(original) = confirmed(theirs)
-                && confirmed(ours) > work.fork.max(Some(original))
+            let Some(theirs) = theirs.filter(|theirs| theirs.timeline == work.timeline) else {
+                continue;
+            };
+            if let Some((copy, original)) = ours.slots.get(name).zip(theirs.slots.get(name))
+                && original.confirmed.is_some()
             {
-                plan.ahead.push(name.clone());
+                let is_of_another = copy.identity().is_some() && copy.identity() != original.identity();
+                // Up to the fork, a consumer may have confirmed more to the former primary than the copy on the new one knew.
+                if is_of_another || copy.confirmed > work.fork.max(original.confirmed) {
+                    plan.unfit.push(name.clone());
+                }
             }
         }
         for (name, slot) in &ours.slots {
@@ -302,10 +305,25 @@ mod tests {
                 Some(&at(original)),
                 500,
             );
-            plan.ahead == ["cdc"]
+            plan.unfit == ["cdc"]
         };
         assert!(is_ahead(920, 910, None) && is_ahead(920, 910, Some(915)));
         assert!(!is_ahead(910, 910, None) && !is_ahead(920, 910, Some(920)));
+    }
+
+    #[test]
+    fn a_copy_stands_only_for_the_slot_whose_identity_it_has() {
+        let is_unfit = |own, original| {
+            let noted = |note| {
+                let mut slots = listing("cdc:logical");
+                let slot = slots.slots.get_mut("cdc").unwrap();
+                (slot.confirmed, slot.note) = (Some(Lsn(910)), SlotNote::parse(note));
+                slots
+            };
+            CopyPlan::new(&work(), 16, &noted(own), Some(&noted(original)), 500).unfit == ["cdc"]
+        };
+        assert!(is_unfit("1 free 7", "1 free 8") && is_unfit("1 free 7", ""));
+        assert!(!is_unfit("1 free 7", "2 held 7") && !is_unfit("0 free 0", "1 free 7"));
     }
 
     #[test]

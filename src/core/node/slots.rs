@@ -15,7 +15,7 @@ use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
 use crate::decide::sync::may_acknowledge;
 use crate::decide::view::streams;
 use crate::node::ledger::LedgerRecord;
-use crate::postgres::{Probe, SlotNote, slot_name};
+use crate::postgres::{Probe, ProbedSlot, SlotNote, slot_name};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds of the interval of the maintenance while the same slots are needed, ms; within them it is `loop_wait`, as in Patroni.
@@ -136,7 +136,7 @@ pub struct SlotWork {
     pub awaited: BTreeSet<(MemberName, String)>,
     /// What tells the slots apart.
     pub owners: SlotOwners,
-    /// The slots that the primary reports, except those of members, with their definitions.
+    /// The slots that the primary reports, except those of members, with their definitions and identities.
     pub reported: BTreeMap<String, String>,
     /// Sets of members' slots, each of which suffices to hold a logical consumer back.
     pub quorums: Vec<BTreeSet<String>>,
@@ -478,7 +478,9 @@ impl SlotKeeper {
             .get(name)
             .is_some_and(|note| note.is_current(timeline));
         let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
-        let matches = original.is_none_or(|original| *original == copy.definition);
+        let identity = primary_report(observed).and_then(|report| report.slot_identities.get(name));
+        let matches = original.is_none_or(|original| *original == copy.definition)
+            && identity.is_none_or(|identity| *identity == copy.identity());
         copy.is_durable && is_current && matches && (copy.is_synced || was_complete)
     }
 
@@ -605,17 +607,32 @@ fn rolling_restart(observed: &Observation) -> Option<&RollingRestart> {
 /// The slots in the primary's report. A physical one has no definition.
 fn reported(observed: &Observation) -> BTreeMap<String, String> {
     primary_report(observed).map_or_else(BTreeMap::new, |report| {
-        merged(report.logical_slots.clone(), report.physical_slots.clone())
+        merged(
+            report.logical_slots.clone(),
+            &report.slot_identities,
+            report.physical_slots.clone(),
+        )
     })
 }
 
 /// The same for a primary itself.
 fn own_slots(observed: &Observation) -> BTreeMap<String, String> {
-    merged(definitions(observed), physical_slots(observed))
+    merged(
+        definitions(observed),
+        &identities(observed),
+        physical_slots(observed),
+    )
 }
 
-fn merged(mut logical: BTreeMap<String, String>, physical: Option<Vec<String>>) -> BTreeMap<String, String> {
+fn merged(
+    mut logical: BTreeMap<String, String>,
+    identities: &BTreeMap<String, u32>,
+    physical: Option<Vec<String>>,
+) -> BTreeMap<String, String> {
     logical.retain(|name, _| !is_internal_slot(name));
+    for (name, definition) in &mut logical {
+        *definition = format!("{definition} {}", identities.get(name).unwrap_or(&0));
+    }
     logical.extend(physical.into_iter().flatten().map(|name| (name, String::new())));
     logical
 }
@@ -640,13 +657,20 @@ fn primary_report(observed: &Observation) -> Option<&Report> {
 
 /// On a primary, the definition of each logical slot that can outlast a switchover.
 pub(super) fn definitions(observed: &Observation) -> BTreeMap<String, String> {
+    durable(observed, |slot| slot.definition.clone())
+}
+
+/// The identity of each of these.
+pub(super) fn identities(observed: &Observation) -> BTreeMap<String, u32> {
+    durable(observed, ProbedSlot::identity)
+}
+
+fn durable<T>(observed: &Observation, value: impl Fn(&ProbedSlot) -> T) -> BTreeMap<String, T> {
     let primary = observed.probe().filter(|probe| !probe.in_recovery);
     let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
     let durable = slots.filter(|(name, slot)| slot.is_durable && !is_internal_slot(name));
-    durable
-        .take(REPORTED)
-        .map(|(name, slot)| (name.clone(), slot.definition.clone()))
-        .collect()
+    let values = durable.map(|(name, slot)| (name.clone(), value(slot)));
+    values.take(REPORTED).collect()
 }
 
 /// Whether this node may become a primary that subscribers use.

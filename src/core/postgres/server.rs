@@ -109,6 +109,16 @@ pub struct ProbedSlot {
     pub is_durable: bool,
     /// Its database, plugin and `two_phase`, for comparison only.
     pub definition: String,
+    /// The text of its [`SlotNote`](super::SlotNote).
+    pub note: Option<String>,
+}
+
+impl ProbedSlot {
+    /// The identity in its note; 0 if it has none.
+    pub fn identity(&self) -> u32 {
+        let note = self.note.as_deref().and_then(super::SlotNote::parse);
+        note.and_then(super::SlotNote::identity).unwrap_or(0)
+    }
 }
 
 /// The status in the last line of `postmaster.pid`.

@@ -12,6 +12,8 @@ pub enum SlotNote {
         timeline: Timeline,
         /// Whether that primary sent its consumer only what the synchronous standbys had.
         is_held: bool,
+        /// Tells the slot from earlier ones of its name; 0 if the primary has given it none.
+        identity: u32,
     },
     /// The slot must not exist on a primary.
     Lost,
@@ -22,6 +24,7 @@ impl SlotNote {
     pub const NEW: Self = Self::Follows {
         timeline: Timeline(0),
         is_held: false,
+        identity: 0,
     };
 
     /// Parses the text of a note; `None` if it is damaged.
@@ -29,16 +32,26 @@ impl SlotNote {
         if text == "lost" {
             return Some(Self::Lost);
         }
-        let (timeline, state) = text.split_once(' ')?;
+        let (timeline, rest) = text.split_once(' ')?;
+        let (state, identity) = rest.split_once(' ').unwrap_or((rest, "0"));
         Some(Self::Follows {
             timeline: Timeline(timeline.parse().ok()?),
             is_held: state == "held",
+            identity: identity.parse().ok()?,
         })
     }
 
     /// Whether the primary of this timeline, or of a later one, is known to have had the slot.
     pub fn is_current(self, current: Timeline) -> bool {
         matches!(self, Self::Follows { timeline, .. } if timeline >= current)
+    }
+
+    /// The identity in a note, if it has one.
+    pub fn identity(self) -> Option<u32> {
+        match self {
+            Self::Follows { identity: 0, .. } | Self::Lost => None,
+            Self::Follows { identity, .. } => Some(identity),
+        }
     }
 
     /// Whether the slot's consumer was held back.
@@ -50,8 +63,13 @@ impl SlotNote {
 impl std::fmt::Display for SlotNote {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Follows { timeline, is_held } => {
-                write!(f, "{} {}", timeline.0, if *is_held { "held" } else { "free" })
+            Self::Follows {
+                timeline,
+                is_held,
+                identity,
+            } => {
+                let state = if *is_held { "held" } else { "free" };
+                write!(f, "{} {state} {identity}", timeline.0)
             }
             Self::Lost => f.write_str("lost"),
         }
@@ -88,6 +106,11 @@ pub struct SlotPlace {
 }
 
 impl SlotPlace {
+    /// The identity in its note.
+    pub fn identity(&self) -> Option<u32> {
+        self.note?.identity()
+    }
+
     /// The slot as `slots` would list it.
     pub fn kind(&self) -> PermanentSlot {
         match self.logical.clone() {
@@ -118,8 +141,9 @@ pub struct SlotListing {
 }
 
 impl SlotListing {
-    /// The note for a slot of this primary. Its consumer is held back if it waits for all slots of one of the `quorums`.
-    pub fn note_for(&self, slot: &SlotPlace, quorums: &[BTreeSet<String>]) -> Option<SlotNote> {
+    /// The note for a slot of this primary. Its consumer is held back if it waits for all slots of one of the `quorums`. A slot without an
+    /// identity gets `fresh`.
+    pub fn note_for(&self, slot: &SlotPlace, quorums: &[BTreeSet<String>], fresh: u32) -> Option<SlotNote> {
         let suffices = |list: &str| {
             let list = list.to_ascii_lowercase();
             let names: BTreeSet<&str> = list
@@ -133,6 +157,7 @@ impl SlotListing {
         Some(SlotNote::Follows {
             timeline: self.timeline?,
             is_held: by_postgres || self.extension_slots.as_deref().is_some_and(suffices),
+            identity: slot.identity().unwrap_or(fresh),
         })
     }
 }
@@ -143,7 +168,7 @@ mod tests {
 
     #[test]
     fn stored_notes_are_read_and_damaged_ones_prove_nothing() {
-        for text in ["lost", "7 held", "7 free"] {
+        for text in ["lost", "7 held 0", "7 free 4294967295"] {
             assert_eq!(SlotNote::parse(text).unwrap().to_string(), text);
         }
         assert_eq!(SlotNote::parse(""), None);
@@ -165,7 +190,7 @@ mod tests {
                 fails_over,
                 ..SlotPlace::default()
             };
-            primary.note_for(&slot, &quorums).unwrap().is_held()
+            primary.note_for(&slot, &quorums, 0).unwrap().is_held()
         };
         assert!(is_held(true, Some("b,c"), None));
         assert!(is_held(true, Some("far, \"c\", B"), None));

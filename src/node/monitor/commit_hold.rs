@@ -114,10 +114,11 @@ impl Check for HoldCoverage {
         let mut uncovered = self.0.measure(&ops.session).await?;
         let conf = ops.postgres.conf();
         let altered = blocking(move || Ok::<_, PostgresError>(conf.altered())).await?;
-        if altered
-            .get("session_preload_libraries")
-            .is_some_and(|list| !list.contains("matriarch_hold.so"))
-        {
+        let omits = |name: &str, ours: &str| altered.get(name).is_some_and(|list| !list.contains(ours));
+        if omits("dynamic_library_path", "matriarch_hold.d") {
+            uncovered.overrides.insert(0, "subscriptions".to_owned());
+        }
+        if omits("session_preload_libraries", "matriarch_hold.so") {
             uncovered.overrides.insert(0, "the whole server".to_owned());
         }
         Ok(Some(uncovered))

@@ -2,11 +2,35 @@
 
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{Failure, Settings, transient};
-use matriarch_core::config::{AccessRules, PG_HBA, PG_IDENT, PROXY_ACCESS};
+use matriarch_core::config::{AccessRules, Config, PG_HBA, PG_IDENT, PROXY_ACCESS};
 use matriarch_postgres::ClientRules;
 
 /// The file in the Raft directory that shows the former rules. They may contain passwords, so no message does.
 const FILE: &str = "former-rules.yml";
+
+/// The access file of the PgBouncer of `init`, which is beside the node file.
+const POOLER_RULES: &str = "pgbouncer-hba.conf";
+
+/// The rules of this node's own files.
+pub(in crate::node) fn own_rules(config: &Config) -> Result<AccessRules, Failure> {
+    let mut all = config.access_rules();
+    if config.notify.generated_pgbouncer().is_some() {
+        let path = config.path.with_file_name(POOLER_RULES);
+        match std::fs::read(&path) {
+            Ok(bytes) => {
+                let text = String::from_utf8_lossy(&bytes);
+                let rules = text
+                    .lines()
+                    .map(str::trim)
+                    .filter(|line| !line.is_empty() && !line.starts_with('#'));
+                all.insert(POOLER_RULES.to_owned(), rules.map(str::to_owned).collect());
+            }
+            Err(why) if why.kind() == std::io::ErrorKind::NotFound => {}
+            Err(why) => return Err(transient!("could not read {}: {why}", path.display())),
+        }
+    }
+    Ok(all)
+}
 
 /// The rules that apply with the dynamic configuration `settings`, given those of a node file.
 pub(super) fn with_shared(own: AccessRules, settings: &Settings) -> AccessRules {
@@ -25,12 +49,15 @@ pub(super) fn require_kept(
     mut former: AccessRules,
 ) -> Result<(), Failure> {
     let config = &ops.settings.config;
-    let mut new = config.access_rules();
+    let mut new = own_rules(config)?;
     if ops.settings.section.dynamic_commands {
         new = with_shared(new, settings);
     }
     if config.proxy.is_none() {
         former.remove(PROXY_ACCESS);
+    }
+    if config.notify.generated_pgbouncer().is_none() {
+        former.remove(POOLER_RULES);
     }
     former.retain(|key, lines| !new.get(key).is_some_and(|new| ClientRules::are_same(lines, new)));
     if former.is_empty() || config.bootstrap.from_backup_replace_rules {
@@ -49,7 +76,7 @@ pub(super) fn require_kept(
         .map_err(|why| transient!("could not write {file}: {why}"))?;
     Err(transient!(
         "bootstrap.from_backup: the former cluster had other rules in {}, so this one could admit clients that it rejected. Hint: copy \
-         the rules from {file} on {} into the node files, or set bootstrap.from_backup_replace_rules: true; then restart the daemons",
+         the rules from {file} on {} into the files of all nodes, or set bootstrap.from_backup_replace_rules: true; then restart the daemons",
         Vec::from_iter(former.into_keys()).join(" and "),
         config.name
     ))

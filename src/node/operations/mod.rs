@@ -24,7 +24,7 @@ mod clone;
 mod cutover;
 pub(super) mod demote;
 mod follow;
-mod former_rules;
+pub(super) mod former_rules;
 mod permanent_slots;
 mod promote;
 mod restart;

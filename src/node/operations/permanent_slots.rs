@@ -80,9 +80,9 @@ pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Resul
         );
     }
     drop_each(ops, &plan.obsolete, &mut problems).await;
-    for name in plan.ahead.iter().filter(|name| !synced.contains(name)) {
+    for name in plan.unfit.iter().filter(|name| !synced.contains(name)) {
         tracing::warn!(
-            "replacing this standby's copy of replication slot {name}, which is ahead of the primary's"
+            "replacing this standby's copy of replication slot {name}, which does not match the primary's"
         );
         problems.note(name, server.drop_forcibly(name).await);
     }
@@ -311,9 +311,9 @@ async fn note_copies(
         // Any other exempt slot with a note is a copy that has yet to be dropped.
         let is_released = plan.exempt.contains(name) && (slot.is_synced || slot.note == Some(SlotNote::Lost));
         let note = match (theirs, original) {
-            _ if plan.namesakes.contains(name) || plan.ahead.contains(name) => Some(SlotNote::Lost),
+            _ if plan.namesakes.contains(name) || plan.unfit.contains(name) => Some(SlotNote::Lost),
             (Some(theirs), Some(original)) if is_followed && is_usable(original) => {
-                theirs.note_for(original, &work.quorums)
+                theirs.note_for(original, &work.quorums, 0)
             }
             (Some(_), _) if is_released => None,
             _ => slot.note,
@@ -495,7 +495,7 @@ async fn note_originals(ops: &PostgresOps, work: &SlotWork, own: &SlotListing, p
         // The directory of a logical slot may vanish until its creation has ended.
         let is_created = slot.logical.is_none() || slot.confirmed.is_some();
         let note = own
-            .note_for(slot, &work.quorums)
+            .note_for(slot, &work.quorums, getrandom::u32().unwrap_or(0))
             .filter(|_| is_copied && is_created);
         problems.note(name, set_note(ops, name, slot, note).await);
         if slot.logical.is_some() && note.is_some() {

@@ -64,7 +64,8 @@ FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
       UNION SELECT substring(unnest(setconfig) FROM '^session_preload_libraries=(.*)') FROM pg_db_role_setting) AS lists (list)
   ) AS named (library) WHERE library <> '') AS used,
   concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path
-WHERE current_setting('dynamic_library_path') = '$libdir' AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
+WHERE current_setting('dynamic_library_path') ~ '^([^:]*/matriarch_hold[.]d:)?[$]libdir$'
+  AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
 
 /// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
 const DEFECTS: [&str; 3] = ["22", "58", "XX"];

@@ -43,6 +43,7 @@ SELECT s.standby,
   (SELECT json_object_agg(slot_name, json_build_object(
       'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
       'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
+      'note', encode(pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/matriarch.note', 0, 32, true), 'escape'),
       'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
     FROM pg_catalog.pg_get_replication_slots() l WHERE slot_type = 'logical') AS logical_slots,
   ARRAY(SELECT slot_name::text FROM pg_catalog.pg_get_replication_slots()

@@ -4,7 +4,6 @@ use super::backend::{BackendState, STATEMENT_BYTES};
 use super::commits::{Commits, Control};
 use super::frame::split_string;
 use super::marks::{Fixed, Marks};
-use super::notice::LevelSearch;
 use super::queue::Request;
 use super::reader::Reader;
 
@@ -44,7 +43,6 @@ pub(super) struct Requests {
     /// A named statement of this session may control transactions.
     has_named_control: bool,
     pub(super) commits: Commits,
-    pub(super) level: LevelSearch,
 }
 
 impl Requests {
@@ -61,9 +59,6 @@ impl Requests {
 
     /// Processes part of its body.
     pub(super) fn take(&mut self, kind: u8, bytes: &[u8]) {
-        if matches!(kind, b'Q' | b'P' | b'B') {
-            self.level.read(bytes);
-        }
         match kind {
             b'Q' => self.text(bytes),
             b'P' => self.parse(bytes),

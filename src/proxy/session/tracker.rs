@@ -55,7 +55,7 @@ pub struct Forward {
 enum Doubt {
     #[default]
     None,
-    /// No: the server has cancelled the wait for a standby.
+    /// No: the server has cancelled the wait for a standby, or may have.
     Warned,
     /// Only if it is an error: a cancel request was delivered.
     Cancelled,
@@ -102,24 +102,17 @@ impl SessionTracker {
 
     /// Also reads the client's SQL, so that the session can be moved. Has to be called at the beginning.
     pub fn follow_text(&mut self) {
-        self.requests.insert(Box::default()).level.read(&self.startup);
+        self.requests = Some(Box::default());
     }
 
-    /// Records that the defaults of the session may hide warnings.
-    pub fn hide_warnings(&mut self) {
-        if let Some(requests) = &mut self.requests {
-            requests.level.is_found = true;
-        }
+    /// Whether `pg_cancel_backend` can end a commit's wait for a standby. The session may hide the warning, which is the only trace.
+    fn lacks_commit_hold(&self) -> bool {
+        self.requests.is_some() && self.is_ready() && self.server.parameters.get(COMMIT_HOLD).is_none()
     }
 
-    /// Whether the next completion may be that of a commit which `pg_cancel_backend` has ended without a trace.
+    /// Whether the next completion may be that of such a commit.
     fn may_hide_cancel(&self) -> bool {
-        let may_hide_warnings = self.requests.as_ref().is_some_and(|it| it.level.is_found);
-        may_hide_warnings
-            && self.is_ready()
-            && !self.last_is_error
-            && self.server.parameters.get(COMMIT_HOLD).is_none()
-            && self.may_have_committed()
+        !self.last_is_error && self.may_have_committed() && self.lacks_commit_hold()
     }
 
     /// Processes bytes from the client, split anywhere, before they are forwarded. The returned messages have to be inserted.
@@ -271,7 +264,15 @@ impl SessionTracker {
                     self.server.closed(&name);
                 }
             }
-            b'C' => self.server.completed(body),
+            b'C' => {
+                if body.starts_with(b"PREPARE TRANSACTION")
+                    && self.doubt == Doubt::None
+                    && self.lacks_commit_hold()
+                {
+                    self.doubt = Doubt::Warned;
+                }
+                self.server.completed(body);
+            }
             b'E' => {
                 self.last_is_error = true;
                 self.queue.copied();

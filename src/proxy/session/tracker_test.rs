@@ -55,6 +55,7 @@ fn login() -> Vec<u8> {
         "S in_hot_standby=off",
         "S default_transaction_read_only=off",
         "S TimeZone=UTC",
+        "S matriarch.commit_hold=on",
         "K",
         "Z I",
     ];
@@ -466,4 +467,39 @@ fn a_client_expects_the_disconnect_after_terminate_or_a_server_error() {
     assert!(!tracker.client_knows_end(), "that was one statement's error");
     tracker.frontend(&client("X")).unwrap();
     assert!(tracker.client_knows_end());
+}
+
+#[test]
+fn without_the_commit_hold_every_possible_commit_awaits_a_proof() {
+    let is_held = |requests: &[(&str, &str, &str)]| {
+        let mut tracker = SessionTracker::new(STARTUP, [b'x'; SECRET]);
+        tracker.follow_text();
+        let login = [
+            "R",
+            "S client_encoding=UTF8",
+            "S standard_conforming_strings=on",
+            "K",
+            "Z I",
+        ];
+        assert!(!tracker.backend(&mut login.map(server).concat()).unwrap().held);
+        let held = requests.iter().map(|(request, completion, ready)| {
+            tracker.frontend(&client(request)).unwrap();
+            let mut answer = [server(completion), server(ready)].concat();
+            let held = tracker.backend(&mut answer).unwrap().held;
+            tracker.commit_confirmed();
+            tracker.answers_delivered();
+            held
+        });
+        held.collect::<Vec<_>>()
+    };
+    let begin = ("Q begin", "C BEGIN", "Z T");
+    assert_eq!(is_held(&[("Q select f()", "C SELECT 1", "Z I")]), [true]);
+    let block = [
+        begin,
+        ("Q select f()", "C SELECT 1", "Z T"),
+        ("Q commit", "C COMMIT", "Z I"),
+    ];
+    assert_eq!(is_held(&block), [false, false, true]);
+    let prepare = ("Q prepare transaction 'a'", "C PREPARE TRANSACTION", "Z I");
+    assert_eq!(is_held(&[begin, prepare]), [false, true]);
 }

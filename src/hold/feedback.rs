@@ -1,0 +1,71 @@
+//! Keeps a subscription from confirming a transaction to its publisher before a standby has it.
+//!
+//! A worker confirms whatever this server has committed. That includes a commit whose wait for a standby was canceled, and one of a
+//! predecessor that was terminated or has crashed. Workers load no session library, but they find `libpqwalreceiver` through
+//! `dynamic_library_path`. A copy of this library with that name loads the real one, and delays what a worker sends.
+
+use crate::{Pointer, ProcessInterrupts, QueryCancelPending, SIGINT, major_version, sighold, sigrelse};
+use core::ffi::{CStr, c_char, c_int};
+use core::ptr::{null, null_mut};
+use core::sync::atomic::{AtomicU32, Ordering::SeqCst};
+
+type Send = unsafe extern "C" fn(Pointer, *const c_char, c_int);
+
+unsafe extern "C" {
+    /// `Dl_info` begins with the name of the file.
+    fn dladdr(address: *const (), information: *mut [*const c_char; 4]) -> c_int;
+
+    /// It has no argument before version 15.
+    fn GetFlushRecPtr(timeline: Pointer) -> u64;
+    fn IsLogicalWorker() -> bool;
+    fn SyncRepWaitForLSN(position: u64, is_commit: bool);
+    fn load_file(name: *const c_char, is_restricted: bool);
+
+    static InterruptHoldoffCount: AtomicU32;
+    static mut WalReceiverFunctions: *const *const ();
+}
+
+/// `WalReceiverFunctionsType`, with our function for sending.
+static mut FUNCTIONS: [*const (); 17] = [null(); 17];
+static mut NEXT_SEND: *const () = null();
+
+/// Whether this library was loaded in the place of `libpqwalreceiver`.
+pub(crate) unsafe fn is_stand_in() -> bool {
+    let mut information = [null(); 4];
+    unsafe {
+        dladdr(on_send as Send as *const (), &mut information) != 0
+            && CStr::from_ptr(information[0])
+                .to_bytes()
+                .ends_with(b"/libpqwalreceiver.so")
+    }
+}
+
+/// Loads the real library. Any process but a subscription's worker then uses that alone.
+pub(crate) unsafe fn install() {
+    unsafe {
+        load_file(c"$libdir/libpqwalreceiver".as_ptr(), false);
+        if !IsLogicalWorker() {
+            return;
+        }
+        let (count, send) = if major_version() < 17 { (15, 10) } else { (17, 11) };
+        let ours = (&raw mut FUNCTIONS).cast::<*const ()>();
+        ours.copy_from(WalReceiverFunctions, count);
+        NEXT_SEND = ours.add(send).replace(on_send as Send as *const ());
+        WalReceiverFunctions = ours;
+    }
+}
+
+/// Waits as a commit does, so not at all with `synchronous_commit = local`. Only a termination ends the wait, and the worker with it.
+unsafe extern "C" fn on_send(connection: Pointer, message: *const c_char, length: c_int) {
+    unsafe {
+        sighold(SIGINT);
+        let canceled = QueryCancelPending.swap(0, SeqCst);
+        InterruptHoldoffCount.fetch_add(1, SeqCst);
+        SyncRepWaitForLSN(GetFlushRecPtr(null_mut()), false);
+        InterruptHoldoffCount.fetch_sub(1, SeqCst);
+        QueryCancelPending.store(canceled, SeqCst);
+        sigrelse(SIGINT);
+        ProcessInterrupts();
+        core::mem::transmute::<*const (), Send>(NEXT_SEND)(connection, message, length);
+    }
+}
