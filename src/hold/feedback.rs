@@ -4,25 +4,30 @@
 //! predecessor that was terminated or has crashed. Workers load no session library, but they find `libpqwalreceiver` through
 //! `dynamic_library_path`. A copy of this library with that name loads the real one, and delays what a worker sends.
 
-use crate::{Pointer, ProcessInterrupts, QueryCancelPending, SIGINT, major_version, sighold, sigrelse};
+use crate::{
+    GetFlushRecPtr, Pointer, ProcessInterrupts, QueryCancelPending, SIGINT, major_version, sighold, sigrelse,
+};
 use core::ffi::{CStr, c_char, c_int};
 use core::ptr::{null, null_mut};
 use core::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 type Send = unsafe extern "C" fn(Pointer, *const c_char, c_int);
 
+const COMMIT_OFF: c_int = 0;
+const COMMIT_ON: c_int = 3;
+
 unsafe extern "C" {
     /// `Dl_info` begins with the name of the file.
     fn dladdr(address: *const (), information: *mut [*const c_char; 4]) -> c_int;
 
-    /// It has no argument before version 15.
-    fn GetFlushRecPtr(timeline: Pointer) -> u64;
     fn IsLogicalWorker() -> bool;
     fn SyncRepWaitForLSN(position: u64, is_commit: bool);
+    fn assign_synchronous_commit(level: c_int, unused: Pointer);
     fn load_file(name: *const c_char, is_restricted: bool);
 
     static InterruptHoldoffCount: AtomicU32;
     static mut WalReceiverFunctions: *const *const ();
+    static mut synchronous_commit: c_int;
 }
 
 /// `WalReceiverFunctionsType`, with our function for sending.
@@ -55,13 +60,23 @@ pub(crate) unsafe fn install() {
     }
 }
 
-/// Waits as a commit does, so not at all with `synchronous_commit = local`. Only a termination ends the wait, and the worker with it.
+unsafe fn set_level(level: c_int) {
+    unsafe {
+        synchronous_commit = level;
+        assign_synchronous_commit(level, null_mut());
+    }
+}
+
+/// Waits as a commit does, but also with the default `synchronous_commit = off`. Only a termination ends the wait, and the worker with it.
 unsafe extern "C" fn on_send(connection: Pointer, message: *const c_char, length: c_int) {
     unsafe {
         sighold(SIGINT);
         let canceled = QueryCancelPending.swap(0, SeqCst);
         InterruptHoldoffCount.fetch_add(1, SeqCst);
+        let level = synchronous_commit;
+        set_level(if level == COMMIT_OFF { COMMIT_ON } else { level });
         SyncRepWaitForLSN(GetFlushRecPtr(null_mut()), false);
+        set_level(level);
         InterruptHoldoffCount.fetch_sub(1, SeqCst);
         QueryCancelPending.store(canceled, SeqCst);
         sigrelse(SIGINT);

@@ -20,6 +20,7 @@
 
 mod feedback;
 mod login;
+mod reset;
 mod session_state;
 
 use core::ffi::{CStr, c_char, c_int, c_void};
@@ -72,6 +73,8 @@ unsafe extern "C" {
     fn GetCommandTagName(tag: c_int) -> *const c_char;
     fn GetConfigOption(name: *const c_char, missing_ok: bool, restrict_privileged: bool) -> *const c_char;
     fn GetCurrentStatementStartTimestamp() -> i64;
+    /// It has no argument before version 15.
+    fn GetFlushRecPtr(timeline: Pointer) -> u64;
     fn GetTopTransactionIdIfAny() -> u32;
     fn IsTransactionState() -> bool;
     fn ProcessInterrupts();
@@ -79,6 +82,7 @@ unsafe extern "C" {
     fn pq_beginmessage(buffer: *mut [usize; 8], kind: u8);
     fn pq_sendbytes(buffer: *mut [usize; 8], bytes: *const u8, length: c_int);
     fn pq_endmessage(buffer: *mut [usize; 8]);
+    fn proc_exit(code: c_int) -> !;
     fn standard_ExecutorStart(query: Pointer, flags: c_int);
     fn standard_ProcessUtility();
 
@@ -86,6 +90,8 @@ unsafe extern "C" {
     static MyProcPort: Pointer;
     static QueryCancelPending: AtomicI32;
     static mut ExecutorStart_hook: Option<ExecutorStart>;
+    /// A table of functions, of which the second flushes the output.
+    static mut PqCommMethods: *const *const ();
     static mut ProcessUtility_hook: *const ();
 }
 
@@ -144,6 +150,7 @@ unsafe extern "C" fn _PG_init() {
         }
         login::await_standby();
         session_state::install();
+        reset::install();
         RegisterXactCallback(on_transaction_event, null_mut());
         NEXT_EXECUTOR_START = ExecutorStart_hook.unwrap_or(standard_ExecutorStart);
         ExecutorStart_hook = Some(on_executor_start);
@@ -176,6 +183,15 @@ unsafe fn send(kind: u8, body: &[u8]) {
             pq_sendbytes(&mut buffer, body.as_ptr(), body.len() as c_int);
             pq_endmessage(&mut buffer);
         }
+    }
+}
+
+/// Ends the session with an ErrorResponse.
+unsafe fn refuse(body: &[u8]) -> ! {
+    unsafe {
+        send(b'E', body);
+        core::mem::transmute::<*const (), unsafe extern "C" fn() -> c_int>(*PqCommMethods.add(1))();
+        proc_exit(1)
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Crash recovery makes the transactions visible that were waiting for a standby. A failover could still lose them.
 
-use crate::{GetConfigOption, ProcessInterrupts, send};
+use crate::{GetConfigOption, GetFlushRecPtr, Pointer, ProcessInterrupts, refuse};
 use core::ffi::{CStr, c_int, c_long};
+use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI32, Ordering::SeqCst};
 
 const PGC_SIGHUP: c_int = 2;
@@ -15,15 +16,27 @@ const REFUSAL: &[u8] = b"SFATAL\0VFATAL\0C57P03\0\
     Mthe primary has restarted, and no standby has all of its transactions yet\0\
     HStart a standby. To read rows that a failover could lose, connect with options='-c matriarch.early_login=on'.\0\0";
 
+/// `SyncRepStandbyData`.
+#[repr(C)]
+struct Standby {
+    pid: c_int,
+    written: u64,
+    flushed: u64,
+    applied: u64,
+    priority_and_index: [c_int; 2],
+    is_me: bool,
+}
+
 unsafe extern "C" {
     fn ProcessConfigFile(context: c_int);
     fn RecoveryInProgress() -> bool;
+    fn SyncRepGetCandidateStandbys(standbys: *mut *mut Standby) -> c_int;
+    fn pfree(memory: Pointer);
     fn pg_usleep(microseconds: c_long);
-    fn proc_exit(code: c_int) -> !;
 
     static ConfigReloadPending: AtomicI32;
-    /// `PQcommMethods`, a table of functions of which the second flushes the output.
-    static PqCommMethods: *const [unsafe extern "C" fn() -> c_int; 2];
+    /// `synchronous_standby_names`, or null. The second member is the number of standbys for which a commit waits.
+    static mut SyncRepConfig: *const [c_int; 2];
     static am_walsender: bool;
 }
 
@@ -34,14 +47,31 @@ unsafe fn is_on(name: &CStr) -> bool {
     }
 }
 
-/// Returns when this session may begin, or ends it.
+/// Whether a commit at this position would be acknowledged.
+unsafe fn is_replicated(position: u64) -> bool {
+    unsafe {
+        let Some([_, needed]) = SyncRepConfig.as_ref() else {
+            return true;
+        };
+        let mut standbys = null_mut();
+        let count = SyncRepGetCandidateStandbys(&mut standbys);
+        let have_it = (0..count).filter(|at| (*standbys.offset(*at as isize)).flushed >= position);
+        let is_enough = have_it.count() >= *needed as usize;
+        pfree(standbys.cast());
+        is_enough
+    }
+}
+
+/// Returns when this session may begin, or ends it. It needs no daemon for that, which only spares later logins the test.
 pub(crate) unsafe fn await_standby() {
     unsafe {
+        let mut position = None;
         for _ in 0..STEPS {
             if !is_on(c"matriarch.hold_logins")
                 || is_on(c"matriarch.early_login")
                 || am_walsender
                 || RecoveryInProgress()
+                || is_replicated(*position.get_or_insert_with(|| GetFlushRecPtr(null_mut())))
             {
                 return;
             }
@@ -51,9 +81,6 @@ pub(crate) unsafe fn await_standby() {
                 ProcessConfigFile(PGC_SIGHUP);
             }
         }
-        send(b'E', REFUSAL);
-        let [_, flush] = *PqCommMethods;
-        flush();
-        proc_exit(1);
+        refuse(REFUSAL);
     }
 }

@@ -3,10 +3,10 @@
 //! The proxy learns from the objects of a database what they can leave in a session. That misses an object which was dropped or replaced
 //! after the session had used it.
 
-use crate::{Pointer, major_version};
+use crate::{Pointer, deliver_deferred, major_version};
 use core::ffi::{CStr, c_char, c_int};
 use core::ptr::{null, null_mut};
-use core::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
+use core::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 const PGC_INTERNAL: c_int = 0;
 const GUC_NO_SHOW_ALL: c_int = 4;
@@ -62,6 +62,7 @@ unsafe extern "C" {
 static FUNCTIONS: [[AtomicU32; 2]; MAX_FUNCTIONS] =
     [const { [const { AtomicU32::new(0) }; 2] }; MAX_FUNCTIONS];
 static COUNT: AtomicUsize = AtomicUsize::new(0);
+static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 static mut UNUSED_VALUES: [*mut c_char; 2] = [null_mut(); 2];
 static mut NEXT_NEEDS_HOOK: Option<NeedsHook> = None;
 static mut NEXT_FUNCTION_HOOK: Option<FunctionHook> = None;
@@ -145,13 +146,23 @@ unsafe extern "C" fn on_call(event: c_int, function: *const Function, argument: 
 /// PostgreSQL calls this for built-in functions too. The seed of `random()` cannot be read.
 unsafe extern "C" fn on_access(access: c_int, catalog: u32, oid: u32, part: c_int, argument: Pointer) {
     unsafe {
-        if access == OAT_FUNCTION_EXECUTE && oid == SETSEED {
-            remember(UNKNOWN);
+        if access == OAT_FUNCTION_EXECUTE {
+            // PL/pgSQL evaluates a simple expression without starting the executor.
+            deliver_deferred();
+            if oid == SETSEED {
+                IS_SEEDED.store(true, Relaxed);
+                remember(UNKNOWN);
+            }
         }
         if let Some(next) = NEXT_ACCESS_HOOK {
             next(access, catalog, oid, part, argument);
         }
     }
+}
+
+/// Whether the session may have state that `DISCARD ALL` keeps: the seed of `random()`, or connections of dblink.
+pub(crate) unsafe fn survives_discard() -> bool {
+    IS_SEEDED.load(Relaxed) || unsafe { dlsym(null_mut(), c"dblink_connect".as_ptr()) }.is_some()
 }
 
 /// A line `OID XID` for each function.

@@ -110,10 +110,11 @@ async fn unlogged_tables(session: &matriarch_postgres::Session) -> Vec<String> {
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
     let mut lines = Vec::new();
     let reading = async {
-        let mut is_complete = true;
-        for database in session.open_databases().await.ok()? {
+        for database in session.all_databases().await.ok()? {
             let Ok((names, count)) = Box::pin(session.unlogged_tables(&database.to_string())).await else {
-                is_complete = false;
+                lines.push(matriarch_core::text::one_line(&format!(
+                    "could not check database \"{database}\" for unlogged tables, which a switchover empties"
+                )));
                 continue;
             };
             if count == 0 {
@@ -129,9 +130,9 @@ async fn unlogged_tables(session: &matriarch_postgres::Session) -> Vec<String> {
                 names.join(", ")
             )));
         }
-        Some(is_complete)
+        Some(())
     };
-    if tokio::time::timeout(TIMEOUT, reading).await != Ok(Some(true)) {
+    if tokio::time::timeout(TIMEOUT, reading).await != Ok(Some(())) {
         lines.push(
             "not all databases could be checked for unlogged tables, which a switchover empties".to_owned(),
         );

@@ -264,14 +264,21 @@ impl CommitHold {
     }
 }
 
-/// Whether a backend has loaded the library, also one that has since been replaced; `None` if it has exited. Blocking.
-pub(crate) fn is_loaded_by(pid: i32) -> Result<Option<bool>, PostgresError> {
+/// Whether a backend, or a subscription's worker, has loaded the library, also one that has since been replaced. `None` if it has exited,
+/// or has yet to load one. Blocking.
+pub(crate) fn is_loaded_by(pid: i32, is_worker: bool) -> Result<Option<bool>, PostgresError> {
     // Root may lack CAP_SYS_PTRACE.
     let _as_owner = files::as_owner();
     let maps = PathBuf::from(format!("/proc/{pid}/maps"));
     match std::fs::read(&maps) {
-        Ok(maps) if maps.is_empty() => Ok(None),
-        Ok(maps) => Ok(Some(String::from_utf8_lossy(&maps).contains(LIBRARY_FILE))),
+        Ok(maps) => {
+            let maps = String::from_utf8_lossy(&maps);
+            Ok(if is_worker {
+                maps.contains(STAND_IN_FILE).then(|| maps.contains(STAND_IN_DIR))
+            } else {
+                (!maps.is_empty()).then(|| maps.contains(LIBRARY_FILE))
+            })
+        }
         Err(why) if matches!(why.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(None),
         Err(why) => Err(PostgresError::file("read the file", &maps)(why)),
     }

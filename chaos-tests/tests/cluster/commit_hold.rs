@@ -34,7 +34,11 @@ const COMMITS: [(&str, &str); 11] = [
 ];
 
 /// Requests that have more to do after a commit, and that only a cancel ends.
-const ENDLESS: [(&str, &str); 3] = [
+const ENDLESS: [(&str, &str); 4] = [
+    (
+        "",
+        "DO 'DECLARE x text; BEGIN INSERT INTO more VALUES (4); COMMIT; x := pg_sleep(600); END'",
+    ),
     (
         "",
         "DO 'BEGIN LOOP INSERT INTO more VALUES (1); COMMIT; END LOOP; END'",
@@ -281,9 +285,13 @@ async fn a_restart_shows_no_row_before_a_standby_has_it(cluster: &mut TestCluste
     let operator = connect(direct.clone().options("-c matriarch.early_login=on")).await;
     operator.query_one(ROW, &[]).await.unwrap();
 
+    // The library needs no daemon to notice that a standby has caught up.
+    let daemon = cluster.nodes[primary].daemon_pid();
+    processes::freeze(daemon);
     let thaw = async { receivers.into_iter().for_each(processes::thaw) };
     let (client, ()) = tokio::join!(connect(&direct), thaw);
     client.query_one(ROW, &[]).await.unwrap();
+    processes::thaw(daemon);
     assert_eq!(cluster.await_converged(RETURN_S).await, primary);
 }
 

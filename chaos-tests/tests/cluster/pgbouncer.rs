@@ -312,6 +312,36 @@ async fn no_client_inherits_the_session_of_another() {
         .cluster
         .until("both use one server connection", RETURN_S, shares_a_connection)
         .await;
+
+    // DISCARD ALL times out, or keeps the state. The session must end.
+    let extension = pooled.cluster.nodes[0]
+        .postgres
+        .client_config()
+        .dbname("shop")
+        .clone();
+    let (superuser, connection) = extension.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    superuser.batch_execute("CREATE EXTENSION dblink").await.unwrap();
+    for leave in [
+        "DO 'BEGIN FOR n IN 1..500 LOOP EXECUTE format(''CREATE TEMPORARY TABLE t%s (id serial)'', n); END LOOP; END'; \
+         SET statement_timeout = 20",
+        "SELECT setseed(0.5)",
+        "SELECT dblink_get_connections()",
+    ] {
+        bounded(first.batch_execute("BEGIN")).await.unwrap();
+        let pid: i32 = bounded(first.query_one("SELECT pg_backend_pid()", &[]))
+            .await
+            .unwrap()
+            .get(0);
+        bounded(first.batch_execute(&format!("{leave}; COMMIT")))
+            .await
+            .unwrap();
+        let session = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
+        let has_ended = async || pooled.sql(&session).await == "0";
+        pooled.cluster.until(leave, RETURN_S, has_ended).await;
+        let found = bounded(second.query_one(&find, &[])).await.unwrap();
+        assert_eq!(found.get::<_, &str>(1), "on");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -69,6 +69,7 @@ fn restart_with(single: &mut TestCluster, old: &str, new: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     const REJECT: &str = "host all ann all reject";
+    const BY_HAND: &str = "host all carl all reject\n";
     const ADMIT: &str = "  pg_hba:\n  - local all all trust\n  - host all,replication all 127.0.0.0/8 md5\n";
     if !has_pgbackrest() {
         return;
@@ -93,6 +94,8 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     use_pgbouncer(&lost, "# Clients.\nhost all bob all reject\n");
     // No PgBouncer runs, so the cluster is never healthy.
     lost.nodes[0].start();
+    lost.await_converged(STARTUP_S).await;
+    crate::adoption::append(&lost.nodes[0], "pg_hba.conf", BY_HAND);
     lost.await_first_backup().await;
     let info = lost.dir().join("repository/backup/main/backup.info");
     let is_saved =
@@ -107,12 +110,16 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     single.nodes[0].start();
     await_refusal(&single, "other rules in pgbouncer-hba.conf and postgresql.pg_hba").await;
     let shown = std::fs::read_to_string(single.nodes[0].dir.join("raft/former-rules.yml")).unwrap();
-    assert!(shown.contains(REJECT) && shown.contains("bob"), "{shown}");
+    assert!(
+        [REJECT, "bob", "carl"].iter().all(|part| shown.contains(part)),
+        "{shown}"
+    );
     use_pgbouncer(&single, "host  all  bob  all  reject\r\n");
-    restart_with(&mut single, "  pg_hba:\n", &restricted);
+    let all = format!("{}  - {BY_HAND}", ADMIT.replace("  pg_hba:\n", &restricted));
+    restart_with(&mut single, ADMIT, &all);
     single.await_converged(STARTUP_S).await;
-    let rejected = "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'";
-    assert_eq!(single.sql(rejected).await, "{ann}");
+    let rejected = "SELECT array_agg(user_name[1]) FROM pg_hba_file_rules WHERE auth_method = 'reject'";
+    assert_eq!(single.sql(rejected).await, "{ann,carl}");
 }
 
 async fn side_copy(cluster: &TestCluster, node: usize, options: &[&str]) -> String {

@@ -1,5 +1,6 @@
 //! Logical replication from and into a cluster misses nothing in a failover. Only PostgreSQL 17 and later synchronize slots by themselves.
 
+use crate::health::await_status;
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Options, STARTUP_S, TestCluster};
@@ -136,21 +137,69 @@ async fn a_cluster_that_subscribes_misses_nothing_when_its_primary_is_lost() {
     let values = "SELECT array_agg(subsynccommit ORDER BY oid) FROM pg_subscription";
     assert_eq!(cluster.sql(values).await, "{local,off,on}");
 
+    // A worker that has started without the library is replaced as soon as a new one would load it.
+    let worker =
+        "SELECT pid FROM pg_stat_subscription WHERE subname = 'Odd name' AND received_lsn IS NOT NULL";
+    let next_worker = async |former: &str| {
+        let find = async || Some(cluster.sql(worker).await).filter(|pid| !pid.is_empty() && pid != former);
+        cluster.find("a new worker", RETURN_S, find).await
+    };
+    let covered = next_worker("").await;
+    cluster
+        .sql("ALTER SYSTEM SET dynamic_library_path = '$libdir'")
+        .await;
+    cluster.sql("SELECT pg_reload_conf()").await;
+    await_status(&cluster, old, 1, "excludes the library for subscriptions").await;
+    cluster
+        .sql(&format!("SELECT pg_terminate_backend({covered})"))
+        .await;
+    let uncovered = next_worker(&covered).await;
+    cluster.sql("ALTER SYSTEM RESET dynamic_library_path").await;
+    cluster.sql("SELECT pg_reload_conf()").await;
+    next_worker(&uncovered).await;
+
+    // The daemon never alters a subscription of this name, so only the library keeps it from confirming its rows.
+    publisher
+        .sql("CREATE TABLE more (id int); CREATE PUBLICATION more_rows FOR TABLE more")
+        .await;
+    cluster.sql("CREATE TABLE more (id int)").await;
+    cluster
+        .sql("ALTER SUBSCRIPTION matriarch_upgrade SET (slot_name = NONE)")
+        .await;
+    cluster.sql("DROP SUBSCRIPTION matriarch_upgrade").await;
+    let source = source.replace("all_rows", "more_rows");
+    cluster
+        .sql(&format!(
+            "CREATE SUBSCRIPTION matriarch_upgrade {source} WITH (copy_data = false)"
+        ))
+        .await;
+    publisher.sql("INSERT INTO more VALUES (0)").await;
+    let has_more = async |count: &str| cluster.sql("SELECT count(*) FROM more").await == count;
+    cluster
+        .until("the first row arrives", RETURN_S, async || has_more("1").await)
+        .await;
+    cluster.sql("CREATE TABLE acknowledged ()").await;
+
     let standbys = cluster.others(old);
     let freeze = |node: &usize| cluster.nodes[*node].postgres.freeze_receiver();
     let frozen: Vec<i32> = standbys.iter().map(freeze).collect();
+    publisher.sql("INSERT INTO more VALUES (1)").await;
+    let is_held = "SELECT wait_event FROM pg_stat_activity JOIN pg_stat_subscription USING (pid) WHERE subname = 'matriarch_upgrade'";
+    cluster
+        .until("the confirmation waits", RETURN_S, async || {
+            cluster.sql(is_held).await == "SyncRep"
+        })
+        .await;
     for id in 0..10 {
         publisher.sql(&format!("INSERT INTO rows VALUES ({id})")).await;
     }
-    let waiting =
-        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type LIKE 'logical%'";
-    let waits = async || cluster.sql(waiting).await == "1";
+    let worker = "FROM pg_stat_activity JOIN pg_stat_subscription USING (pid) WHERE wait_event = 'SyncRep' AND subname = 'Odd name'";
+    let waits = async || cluster.sql(&format!("SELECT count(*) {worker}")).await == "1";
     cluster
         .until("the subscription waits for a standby", RETURN_S, waits)
         .await;
 
     // Each signal ends the wait of a commit. Neither that worker nor its successor may confirm the row.
-    let worker = "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type LIKE 'logical%'";
     for signal in ["pg_cancel_backend"; 10]
         .into_iter()
         .chain(["pg_terminate_backend"])
@@ -169,7 +218,12 @@ async fn a_cluster_that_subscribes_misses_nothing_when_its_primary_is_lost() {
         cluster.nodes[node].postgres.discard_receiver(pid);
     }
     cluster.await_primary(FAILOVER_S, |node| node != old).await;
-    let has_all = async || cluster.sql("SELECT count(*) FROM rows").await == "10";
+    let has_all = async || {
+        cluster
+            .sql("SELECT (SELECT count(*) FROM rows) + count(*) FROM more")
+            .await
+            == "12"
+    };
     cluster
         .assert_eventually("all rows arrive", RETURN_S, has_all)
         .await;

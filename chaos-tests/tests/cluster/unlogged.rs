@@ -13,12 +13,19 @@ async fn a_switchover_and_a_rolling_restart_name_the_unlogged_tables() {
     cluster
         .sql(r#"CREATE UNLOGGED TABLE cache AS SELECT 1; CREATE UNLOGGED TABLE "Cart" (id serial PRIMARY KEY); CREATE TABLE kept ()"#)
         .await;
+    cluster
+        .sql("CREATE DATABASE closed ALLOW_CONNECTIONS false IS_TEMPLATE true")
+        .await;
     // Nobody confirms it, so it is not begun.
     let mut command = tokio::process::Command::new(node.binary());
     command.arg("-c").arg(node.file()).args(["restart", "--rolling"]);
     let output = command.stdin(std::process::Stdio::null()).output().await.unwrap();
     let notes = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && notes.contains(NAMED), "{notes}");
+    assert!(
+        notes.contains(r#"could not check database "closed""#) && !notes.contains("template"),
+        "{notes}"
+    );
     assert_eq!(cluster.sql("SELECT count(*) FROM cache").await, "1");
 
     let output = node.command("switchover --force").await;

@@ -82,6 +82,9 @@ impl Switchover {
         let mut request = self.request(&cluster, console)?;
         if self.kind == Kind::Switchover {
             warn_of_losses(&cluster, console).await;
+        } else {
+            // A failover does not wait for an answer of the primary.
+            console.note("warning: a failover empties all unlogged tables");
         }
         if !self.force {
             self.confirm(&mut request, &cluster, console)?;

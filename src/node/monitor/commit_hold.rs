@@ -112,6 +112,13 @@ impl Check for HoldCoverage {
             return Ok(None);
         }
         let mut uncovered = self.0.measure(&ops.session).await?;
+        if !input.is_paused {
+            for pid in self.0.restart_workers(&ops.session).await? {
+                tracing::info!(
+                    "terminated the subscription worker with PID {pid}, which lacked the commit hold"
+                );
+            }
+        }
         let conf = ops.postgres.conf();
         let altered = blocking(move || Ok::<_, PostgresError>(conf.altered())).await?;
         let omits = |name: &str, ours: &str| altered.get(name).is_some_and(|list| !list.contains(ours));

@@ -5,7 +5,6 @@ use crate::node::periodic::{Change, Check};
 use matriarch_core::cluster::{Failure, SyncMode};
 use std::sync::Arc;
 
-/// A new subscription is unprotected for this long, ms.
 const INTERVAL_MS: u64 = 1_000;
 const MAX_REPORTED: usize = 5;
 
@@ -47,8 +46,8 @@ impl Check for Subscriptions {
         for subscription in ops.session.asynchronous_subscriptions().await? {
             match ops.session.make_synchronous(&subscription).await {
                 Ok(()) => tracing::info!(
-                    "set synchronous_commit of {subscription} to on, so that a failover loses none of its rows. \
-                     Hint: to accept that loss, set it to local"
+                    "set synchronous_commit of {subscription} to on, so that its rows are visible only when a standby has them. \
+                     Hint: to accept that a failover loses rows, set it to local"
                 ),
                 Err(why) => {
                     let place = format!("{subscription} (off)");
@@ -59,6 +58,7 @@ impl Check for Subscriptions {
                 }
             }
         }
+        failed.sort();
         self.failed = failed;
         Ok(self.failed.iter().take(MAX_REPORTED).cloned().collect())
     }

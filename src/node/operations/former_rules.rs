@@ -2,8 +2,9 @@
 
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{Failure, Settings, transient};
-use matriarch_core::config::{AccessRules, Config, PG_HBA, PG_IDENT, PROXY_ACCESS};
+use matriarch_core::config::{AccessRules, Config, Effective, PG_HBA, PG_IDENT, PROXY_ACCESS};
 use matriarch_postgres::ClientRules;
+use std::path::Path;
 
 /// The file in the Raft directory that shows the former rules. They may contain passwords, so no message does.
 const FILE: &str = "former-rules.yml";
@@ -12,24 +13,50 @@ const FILE: &str = "former-rules.yml";
 const POOLER_RULES: &str = "pgbouncer-hba.conf";
 
 /// The rules of this node's own files.
-pub(in crate::node) fn own_rules(config: &Config) -> Result<AccessRules, Failure> {
+fn own_rules(config: &Config) -> Result<AccessRules, Failure> {
     let mut all = config.access_rules();
-    if config.notify.generated_pgbouncer().is_some() {
-        let path = config.path.with_file_name(POOLER_RULES);
-        match std::fs::read(&path) {
-            Ok(bytes) => {
-                let text = String::from_utf8_lossy(&bytes);
-                let rules = text
-                    .lines()
-                    .map(str::trim)
-                    .filter(|line| !line.is_empty() && !line.starts_with('#'));
-                all.insert(POOLER_RULES.to_owned(), rules.map(str::to_owned).collect());
-            }
-            Err(why) if why.kind() == std::io::ErrorKind::NotFound => {}
-            Err(why) => return Err(transient!("could not read {}: {why}", path.display())),
+    // Without PgBouncer, nobody is admitted through it.
+    let pooler = match config.notify.generated_pgbouncer() {
+        Some(_) => read(&config.path.with_file_name(POOLER_RULES))?,
+        None => None,
+    };
+    all.insert(POOLER_RULES.to_owned(), pooler.unwrap_or_default());
+    Ok(all)
+}
+
+/// Like [`own_rules`], but those of a file that the daemon writes are taken from the file if it has been edited.
+pub(in crate::node) fn rules_in_force(
+    ops: &PostgresOps,
+    effective: &Effective,
+) -> Result<AccessRules, Failure> {
+    let mut all = own_rules(&ops.settings.config)?;
+    let section = &ops.settings.section;
+    for (key, file, written) in [
+        (PG_HBA, "pg_hba.conf", &effective.pg_hba),
+        (PG_IDENT, "pg_ident.conf", &effective.pg_ident),
+    ] {
+        if written.is_some()
+            && let Some(found) = read(&section.config_dir.join(file))?
+            && read(&section.data_dir.join(format!("{file}.backup")))?.is_some_and(|last| last != found)
+        {
+            all.insert(key.to_owned(), found);
         }
     }
     Ok(all)
+}
+
+/// The lines of a file that are rules; `None` if it does not exist.
+fn read(path: &Path) -> Result<Option<Vec<String>>, Failure> {
+    match std::fs::read(path) {
+        Ok(bytes) => {
+            let text = String::from_utf8_lossy(&bytes);
+            let lines = text.lines().map(str::trim);
+            let rules = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            Ok(Some(rules.map(str::to_owned).collect()))
+        }
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(why) => Err(transient!("could not read {}: {why}", path.display())),
+    }
 }
 
 /// The rules that apply with the dynamic configuration `settings`, given those of a node file.

@@ -13,11 +13,14 @@ SELECT coalesce(nullif(concat_ws(' in ', 'role ' || rolname, 'database ' || datn
 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item
   LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
 WHERE starts_with(item, 'session_preload_libraries=') AND strpos(item, 'matriarch_hold.so') = 0 ORDER BY 1 LIMIT 5";
+/// The workers that apply a subscription, and are not exempt.
+const WORKERS: &str = "SELECT w.pid FROM pg_stat_get_subscription(NULL) w JOIN pg_subscription s ON s.oid = subid \
+    WHERE relid IS NULL AND lower(subsynccommit COLLATE \"C\") <> 'local'";
 /// The most process IDs that are reported.
 const MAX_PIDS: usize = 5;
 
-/// A backend's process ID and start time.
-type Backend = (i32, String);
+/// A backend's process ID and start time, and whether it is the worker of a subscription.
+type Backend = (i32, String, bool);
 
 #[derive(Deserialize)]
 struct Found {
@@ -35,8 +38,8 @@ impl Coverage {
         // A backend has no state until it has loaded its libraries. pgBackRest gets the settings of our sessions, but names itself.
         let sql = format!(
             "SELECT json_build_object('overrides', ARRAY({OVERRIDES}), 'backends', ARRAY(\
-             SELECT json_build_array(pid, backend_start) FROM pg_stat_get_activity(NULL) \
-             WHERE backend_type = 'client backend' AND state <> 'starting' AND NOT {IS_OURS} \
+             SELECT json_build_array(pid, backend_start, backend_type <> 'client backend') FROM pg_stat_get_activity(NULL) \
+             WHERE pid IN ({WORKERS}) OR backend_type = 'client backend' AND state <> 'starting' AND NOT {IS_OURS} \
              AND NOT (application_name LIKE 'pgBackRest%' AND pg_get_userbyid(usesysid) = session_user)))"
         );
         let found: Found = session.measure("list its sessions", &sql).await?;
@@ -46,7 +49,7 @@ impl Coverage {
             for backend in found.backends {
                 let is_loaded = match known.get(&backend) {
                     Some(is_loaded) => Some(*is_loaded),
-                    None => is_loaded_by(backend.0)?,
+                    None => is_loaded_by(backend.0, backend.2)?,
                 };
                 all.extend(is_loaded.map(|is_loaded| (backend, is_loaded)));
             }
@@ -56,8 +59,29 @@ impl Coverage {
         let uncovered = self.0.iter().filter(|(_, is_loaded)| !**is_loaded);
         Ok(UncoveredSessions {
             count: uncovered.clone().count(),
-            pids: uncovered.map(|((pid, _), _)| *pid).take(MAX_PIDS).collect(),
+            pids: uncovered.map(|((pid, ..), _)| *pid).take(MAX_PIDS).collect(),
             overrides: found.overrides,
         })
+    }
+
+    /// Terminates the uncovered workers of subscriptions whose successors would load the library. PostgreSQL starts those by itself.
+    pub async fn restart_workers(&self, session: &Session) -> Result<Vec<i32>, PostgresError> {
+        let uncovered = self
+            .0
+            .iter()
+            .filter(|((.., is_worker), is_loaded)| *is_worker && !**is_loaded);
+        let pids = Vec::from_iter(uncovered.map(|((pid, ..), _)| pid.to_string()));
+        if pids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sql = format!(
+            "SELECT coalesce(json_agg(pid) FILTER (WHERE pg_terminate_backend(pid)), '[]') FROM pg_stat_get_activity(NULL) \
+             WHERE pid IN ({}) AND pid IN ({WORKERS}) AND backend_start < pg_conf_load_time() \
+             AND strpos(current_setting('dynamic_library_path'), 'matriarch_hold.d') > 0",
+            pids.join(", ")
+        );
+        session
+            .measure("restart the workers of its subscriptions", &sql)
+            .await
     }
 }

@@ -17,7 +17,9 @@ use std::fmt;
 /// How often a check is made before its failure counts. An object that is dropped while a statement reads it causes an error.
 const ATTEMPTS: usize = 3;
 
-const DATABASES: &str = "SELECT oid, textsend(datname) FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid";
+/// With `$1`, also the templates and the databases that refuse connections, except `template0`.
+const DATABASES: &str = "SELECT oid, textsend(datname) FROM pg_database \
+    WHERE (datallowconn AND NOT datistemplate OR $1 AND datname <> 'template0') AND datconnlimit <> -2 ORDER BY oid";
 
 /// A text that changes with each change of the database `$1` named `$2`, even one that is rolled back; no row if a login would be refused, or
 /// would wait for a lock. Such a login keeps its connection until the lock is released, whether or not its client still waits.
@@ -87,8 +89,18 @@ impl fmt::Display for OpenDatabase {
 impl Session {
     /// The databases that clients can use.
     pub async fn open_databases(&self) -> Result<Vec<OpenDatabase>, PostgresError> {
+        self.list_databases(false).await
+    }
+
+    /// The databases in which users may have stored something.
+    pub async fn all_databases(&self) -> Result<Vec<OpenDatabase>, PostgresError> {
+        self.list_databases(true).await
+    }
+
+    async fn list_databases(&self, includes_closed: bool) -> Result<Vec<OpenDatabase>, PostgresError> {
         let what = "list its databases";
-        let rows = query(self.connections.spare_or_new(), TIMEOUT, what, DATABASES, &[]).await?;
+        let connecting = self.connections.spare_or_new();
+        let rows = query(connecting, TIMEOUT, what, DATABASES, &[&includes_closed]).await?;
         values::each(what, &rows, |row| {
             Ok(OpenDatabase {
                 oid: row.try_get(0)?,

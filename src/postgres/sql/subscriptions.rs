@@ -1,6 +1,6 @@
 //! Makes the subscriptions of the local server wait for its standbys.
 //!
-//! By default a subscription confirms changes to its publisher that no standby has yet, and the publisher does not send them again.
+//! Without the commit hold, a subscription by default confirms changes that no standby has yet, and its publisher does not send them again.
 
 use super::connections::query;
 use super::measure::{SERVER_TIMEOUT, TIMEOUT};
@@ -10,9 +10,9 @@ use super::values;
 use crate::{PostgresError, Session, UPGRADE_NAME};
 use std::fmt;
 
-/// The catalog stores the value as it was written.
+/// The catalog stores the value as it was written. Those that stay locked must not keep the others from being altered.
 const ASYNCHRONOUS: &str = "SELECT s.oid, textsend(subname), textsend(datname) FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
-    WHERE lower(subsynccommit COLLATE \"C\") IN ('off', 'false', 'no', '0') AND subname::text <> $1 ORDER BY s.oid LIMIT 1000";
+    WHERE lower(subsynccommit COLLATE \"C\") IN ('off', 'false', 'no', '0') AND subname::text <> $1 ORDER BY random() LIMIT 100";
 
 /// A subscription with `synchronous_commit = off`.
 pub struct Subscription {
@@ -52,7 +52,7 @@ impl Session {
     pub async fn make_synchronous(&self, subscription: &Subscription) -> Result<(), PostgresError> {
         // As a replica, the session fires no event triggers.
         let sql = format!(
-            "{SERVER_TIMEOUT}; SET LOCAL synchronous_commit = local; SET LOCAL session_replication_role = replica; \
+            "{SERVER_TIMEOUT}; SET LOCAL lock_timeout = '100ms'; SET LOCAL synchronous_commit = local; SET LOCAL session_replication_role = replica; \
              DO $$ DECLARE target name; BEGIN FOR target IN SELECT subname FROM pg_subscription WHERE oid = {} LOOP \
              EXECUTE format('ALTER SUBSCRIPTION %I SET (synchronous_commit = on)', target); END LOOP; END $$",
             subscription.oid

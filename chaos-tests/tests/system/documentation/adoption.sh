@@ -80,7 +80,7 @@ compare() {
   segment=$(admin "$1" "SELECT pg_walfile_name(pg_create_restore_point('test')); SELECT FROM pg_switch_wal()" | grep .)
   await "the archiving of $segment" test -e "$WORK/archive/$segment"
 }
-MANAGED='cluster_name|restart_after_crash|session_preload_libraries|synchronous_standby_names|wal_log_hints|wal_retrieve_retry_interval'
+MANAGED='cluster_name|dynamic_library_path|restart_after_crash|session_preload_libraries|synchronous_standby_names|wal_log_hints|wal_retrieve_retry_interval'
 healthy() { await "a healthy cluster" on $N1 'matriarch status'; }
 
 for machine in $N2 $N3; do step $machine '1. Prepare the machines|1'; done
