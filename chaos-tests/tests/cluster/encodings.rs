@@ -102,6 +102,8 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
         r#"CREATE ROLE "müller""#,
         r#"CREATE COLLATION "größe" FROM "POSIX"; CREATE TABLE "bäume" (name text COLLATE "größe" PRIMARY KEY)"#,
         r#"ALTER DATABASE "bücher" SET search_path = 'müller'"#,
+        // In UTF-8, this value ends within a character.
+        r#"ALTER ROLE "müller" SET search_path = 'àààààààààààààààààààààà'"#,
         r#"BEGIN; LOCK "bäume"; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'später'"#,
     ];
     tenant(node, "latin1", &in_latin1).await;

@@ -41,7 +41,8 @@ impl Severity {
 }
 
 /// The question that a condition answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Topic {
     /// Can clients write now?
     Writes,

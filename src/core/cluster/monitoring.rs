@@ -1,7 +1,7 @@
 //! What a member reports for the health model. Elections use it to prefer a sound member, but their safety does not depend on it.
 
 use super::backup::RepositoryStatus;
-use super::condition::Condition;
+use super::condition::{Condition, Topic};
 use super::ids::{Epoch, MemberName, Revision};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,9 @@ pub struct Measurements {
     pub shared_settings: BTreeMap<String, String>,
     /// Why a measurement has failed.
     pub error: Option<String>,
+    /// The only question that the failed measurements leave open, if there is just one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_topic: Option<Topic>,
     /// Whether the cause is that the server's shared lock table is full.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_lock_table_full: bool,

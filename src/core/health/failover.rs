@@ -127,7 +127,8 @@ pub(super) fn doubt<'a>(evidence: &Evidence<'_>, found: &'a [Condition]) -> Opti
         let is_successor =
             member.is_some_and(|it| is_promotable(it) && state.primacy.holder() != Some(&it.info.name));
         match condition.code {
-            Code::NotMeasured | Code::ConfigurationInvalid => true,
+            Code::NotMeasured => matches!(evidence.topic(condition), Topic::All | Topic::Failover),
+            Code::ConfigurationInvalid => true,
             Code::DiskSpaceLow => condition.severity == Severity::Critical,
             Code::CannotArchive
             | Code::CannotServe

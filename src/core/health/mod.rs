@@ -139,7 +139,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     }
     for (name, report) in &evidence.reports {
         let mut own = report.monitoring.conditions.clone();
-        own.extend(missing_measurement(report));
+        own.extend(missing_measurement(report).map(|(condition, _)| condition));
         self_tests::check_member(&evidence, report, &mut own);
         failover::check_member(&evidence, report, &mut own);
         failover::check_defects(&evidence, report, &mut own);
@@ -153,7 +153,9 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     let doubt = failover::doubt(&evidence, &found);
     let is_known = |outage: &&Option<String>| outage.is_some() || doubt.is_none();
     let worst = |concerns: &dyn Fn(Topic) -> bool| {
-        let relevant = found.iter().filter(|condition| concerns(condition.code.topic()));
+        let relevant = found
+            .iter()
+            .filter(|condition| concerns(evidence.topic(condition)));
         relevant
             .map(|condition| condition.severity)
             .max()
@@ -162,7 +164,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     let answer = |topic: Topic, summary: String| Answer {
         cause: found
             .iter()
-            .find(|condition| [topic, Topic::All].contains(&condition.code.topic()))
+            .find(|condition| [topic, Topic::All].contains(&evidence.topic(condition)))
             .filter(|condition| evidence.is_current && !summary.contains(&condition.message))
             .map(Condition::statement),
         status: match worst(&|of| of == topic || of == Topic::All) {
@@ -236,6 +238,19 @@ impl<'a> Evidence<'a> {
             now,
             is_current,
             reports,
+        }
+    }
+
+    /// The question that a condition answers. A failed measurement leaves only its own open.
+    fn topic(&self, condition: &Condition) -> Topic {
+        let report = condition.member.as_ref().and_then(|name| self.reports.get(name));
+        match report.and_then(|report| missing_measurement(report)) {
+            Some((missing, topic))
+                if (missing.code, &missing.message) == (condition.code, &condition.message) =>
+            {
+                topic
+            }
+            _ => condition.code.topic(),
         }
     }
 
@@ -348,24 +363,29 @@ fn server(report: &Report) -> Option<&ServerMeasurements> {
     running(report).and(measurements(report))?.server.as_ref()
 }
 
-/// The first measurement that a member should have and has not.
-fn missing_measurement(report: &Report) -> Option<Condition> {
-    let text = match measurements(report) {
-        None => "it has reported no recent measurements".to_owned(),
-        Some(Measurements {
-            error: Some(error), ..
-        }) => error.clone(),
-        Some(_) if running(report).is_none() => return None,
-        Some(Measurements {
+/// The first measurement that a member should have and has not, and the question that stays open.
+fn missing_measurement(report: &Report) -> Option<(Condition, Topic)> {
+    let Some(measured) = measurements(report) else {
+        let text = "it has reported no recent measurements";
+        return Some((Condition::new(Code::NotMeasured, text), Topic::All));
+    };
+    let other = match measured {
+        _ if running(report).is_none() => None,
+        Measurements {
             server: Some(_),
             replication_errors: Some(_),
             collations: Some(collations),
             installation: Some(_),
             ..
-        }) => collations.error.clone()?,
-        Some(_) => "its PostgreSQL has not been checked since its start".to_owned(),
+        } => collations.error.as_deref(),
+        _ => Some("its PostgreSQL has not been checked since its start"),
     };
-    Some(Condition::new(Code::NotMeasured, text))
+    let text = measured.error.as_deref().or(other)?;
+    let topic = measured.error_topic.filter(|_| other.is_none());
+    Some((
+        Condition::new(Code::NotMeasured, text),
+        topic.unwrap_or(Topic::All),
+    ))
 }
 
 /// `a, b, c`.

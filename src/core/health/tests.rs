@@ -202,6 +202,7 @@ const SITUATIONS: &[Situation] = {
         ("PostgreSQL was removed", Critical, |f| measured(f, 1).installation.as_mut().unwrap().start_error = Some("no binaries".into())),
         ("a standby would discard WAL", Warning, |f| for (n, state) in [(0, Archiving::On), (2, Archiving::Off)] { server(f, n).archiving = Some(state); }),
         ("the files of a standby cannot be read", Unknown, |f| { server(f, 0).hba_digest = "a".into(); server(f, 2).hba_digest.clear(); server(f, 1).hba_digest = "a".into(); measured(f, 2).error = Some("could not read its configuration files".into()); }),
+        ("the primary's sessions cannot be listed", Unknown, |f| { measured(f, 0).error = Some("could not list its sessions".into()); measured(f, 0).error_topic = Some(crate::cluster::Topic::Durability); }),
         ("a standby is read-only", Warning, |f| server(f, 2).is_read_only = true),
         ("a standby lacks its pre_promote", Warning, |f| measured(f, 1).installation.as_mut().unwrap().promotion_error = Some("pre_promote is missing".into())),
         ("the primary discards WAL", Critical, |f| server(f, 0).archiving = Some(Archiving::Ceased)),

@@ -14,7 +14,7 @@ mod vip;
 use super::periodic::Periodic;
 use super::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{
-    Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings,
+    Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings, Topic,
 };
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
@@ -104,20 +104,28 @@ impl Monitor {
             server.weak_commits.extend_from_slice(subscriptions);
         }
         let errors = [
-            self.logins.error(),
-            self.collations.error(),
-            self.installation.error(),
-            self.hold_library.error(),
-            self.hold_coverage.error(),
-            self.side_dirs.error(),
-            self.subscriptions.error(),
-            self.suspended.error(),
-            self.vip.error(),
+            (self.logins.error(), Topic::Failover),
+            (self.collations.error(), Topic::All),
+            (self.installation.error(), Topic::All),
+            (self.hold_library.error(), Topic::Durability),
+            (self.hold_coverage.error(), Topic::Durability),
+            (self.side_dirs.error(), Topic::Resources),
+            (self.subscriptions.error(), Topic::Durability),
+            (self.suspended.error(), Topic::All),
+            (self.vip.error(), Topic::All),
         ];
+        let errors = errors
+            .into_iter()
+            .filter_map(|(error, topic)| Some((error?.to_string(), topic)));
+        let own = measured.error.take().map(|error| (error, Topic::All));
+        let first = own
+            .into_iter()
+            .chain(errors)
+            .reduce(|(error, topic), (_, other)| (error, if topic == other { topic } else { Topic::All }));
+        let (error, topic) = first.unzip();
         Some(Measurements {
-            error: measured
-                .error
-                .or(errors.into_iter().flatten().next().map(ToString::to_string)),
+            error,
+            error_topic: topic.filter(|topic| *topic != Topic::All),
             replication_errors: self.logins.value().cloned().flatten(),
             collations: self.collations.value().cloned().flatten(),
             installation: self.installation.value().cloned().flatten(),

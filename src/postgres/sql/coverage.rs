@@ -7,12 +7,12 @@ use matriarch_core::cluster::UncoveredSessions;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// The settings that override the configuration files.
+/// The settings that override the configuration files. They may be in any encoding, and counting their characters can fail.
 const OVERRIDES: &str = "
 SELECT coalesce(nullif(concat_ws(' in ', 'role ' || rolname, 'database ' || datname), ''), 'all roles')
 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item
   LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
-WHERE starts_with(item, 'session_preload_libraries=') AND strpos(item, 'matriarch_hold.so') = 0 ORDER BY 1 LIMIT 5";
+WHERE position('session_preload_libraries=' IN textsend(item)) = 1 AND position('matriarch_hold.so' IN textsend(item)) = 0 ORDER BY 1 LIMIT 5";
 /// The workers that apply a subscription, and are not exempt.
 const WORKERS: &str = "SELECT w.pid FROM pg_stat_get_subscription(NULL) w JOIN pg_subscription s ON s.oid = subid \
     WHERE relid IS NULL AND lower(subsynccommit COLLATE \"C\") <> 'local'";
