@@ -11,8 +11,9 @@ const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 const READY: &[u8] = b"Z\0\0\0\x05I";
 /// EmptyQueryResponse.
 const EMPTY: &[u8] = b"I\0\0\0\x04";
-/// The ParameterStatus values that poolers need at startup.
-const PARAMETERS: [(&str, &str); 8] = [
+/// The ParameterStatus values that poolers need at startup, and that of the commit hold.
+const PARAMETERS: [(&str, &str); 9] = [
+    ("matriarch.commit_hold", "on"),
     ("server_version", "15.0"),
     ("server_encoding", "UTF8"),
     ("client_encoding", "UTF8"),

@@ -21,10 +21,20 @@ async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crashed_primary_with_many_sessions_is_fenced_while_they_exit() {
-    let options = Options {
+    let options = || Options {
         max_connections: 200,
         ..Options::synchronous("quorum")
     };
+    // If the sessions are gone before the leader hears of them, it rightly needs no fence.
+    for _ in 0..4 {
+        if is_fenced_after_a_crash(options()).await {
+            return;
+        }
+    }
+    panic!("the leader always waited for the sessions to exit");
+}
+
+async fn is_fenced_after_a_crash(options: Options) -> bool {
     let cluster = TestCluster::start(3, options).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let server = &cluster.nodes[old].postgres;
@@ -49,7 +59,7 @@ async fn a_crashed_primary_with_many_sessions_is_fenced_while_they_exit() {
     clients.verify(&cluster).await.0.assert_nothing_lost();
     cluster.await_converged(RETURN_S).await;
     let is_fenced = |node: &matriarch_chaos::Node| node.log().contains("its processes are still exiting");
-    assert!(cluster.nodes.iter().any(is_fenced));
+    cluster.nodes.iter().any(is_fenced)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -28,7 +28,8 @@ async fn caught(site: &Site) -> (Server, Server, PathBuf) {
     // Where the timeline is left: what the standby has, which is a little more than was asked.
     let fork = standby
         .until("its stream has ended", 20, |probe| {
-            probe.wal_receiver.is_none() && probe.replayed >= probe.received
+            // What it has received may end within a record.
+            probe.wal_receiver.is_none() && probe.awaits_wal
         })
         .await
         .replayed

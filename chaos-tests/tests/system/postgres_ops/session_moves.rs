@@ -79,7 +79,12 @@ impl Session {
                 .unwrap();
             assert!(got > 0, "{}", String::from_utf8_lossy(&all));
             let forward = self.follower.backend(&mut buffer[..got]).unwrap();
-            assert_eq!(forward.now, forward.length);
+            // These servers lack the commit hold, and wait for no standby.
+            if forward.held {
+                self.follower.commit_confirmed();
+            } else {
+                assert_eq!(forward.now, forward.length);
+            }
             all.extend_from_slice(&buffer[..forward.length]);
         }
         String::from_utf8_lossy(&all).into_owned()
