@@ -228,3 +228,74 @@ async fn a_cluster_that_subscribes_misses_nothing_when_its_primary_is_lost() {
         .assert_eventually("all rows arrive", RETURN_S, has_all)
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscription_or_table_whose_worker_keeps_failing_is_reported() {
+    let mut options = Options::long_lease();
+    options.shared_parameters.push("wal_level: logical");
+    options.parameters.push("wal_retrieve_retry_interval: 200ms");
+    let cluster = TestCluster::start(1, options).await;
+    cluster.await_converged(STARTUP_S).await;
+    if cluster.sql("SHOW server_version_num").await.starts_with("13") {
+        matriarch_chaos::skipped!("PostgreSQL 14 or newer is needed");
+        return;
+    }
+    let mut config = cluster.nodes[0].postgres.client_config();
+    let source = format!(
+        "CONNECTION 'host={} port={} user=postgres password={PASSWORD} dbname=source' PUBLICATION everything",
+        cluster.nodes[0].ip,
+        config.get_ports()[0]
+    );
+    let connect = async |config: &tokio_postgres::Config| {
+        let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        client
+    };
+    cluster.sql("CREATE DATABASE source").await;
+    let subscriber = connect(&config).await;
+    let publisher = connect(config.dbname("source")).await;
+    for sql in [
+        "CREATE TABLE rows (id int); CREATE PUBLICATION everything FOR TABLE rows",
+        "SELECT pg_create_logical_replication_slot('sound', 'pgoutput')",
+        "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
+    ] {
+        publisher.batch_execute(sql).await.unwrap();
+    }
+    cluster.sql("CREATE TABLE rows (id int)").await;
+    let subscribe = async |name: &str, options: &str| {
+        let sql = format!("CREATE SUBSCRIPTION {name} {source} WITH (create_slot = false, {options})");
+        cluster.sql(&sql).await;
+    };
+    subscribe("sound", "copy_data = true").await;
+    let is_copied = async || cluster.sql("SELECT srsubstate FROM pg_subscription_rel").await == "r";
+    cluster.until("the table is copied", RETURN_S, is_copied).await;
+    subscribe("slotless", "copy_data = false").await;
+    subscribe("disabled", "enabled = false").await;
+
+    // What a crash leaves between the drop of the table's slot and the commit: a finished copy and its origin.
+    subscribe("late", "enabled = false").await;
+    let interrupt = "SET allow_system_table_mods = on; \
+        UPDATE pg_subscription_rel SET srsubstate = 'f' FROM pg_subscription s WHERE s.oid = srsubid AND subname = 'late'; \
+        INSERT INTO pg_replication_origin SELECT 100, format('pg_%s_%s', srsubid, srrelid) FROM pg_subscription_rel WHERE srsubstate = 'f'";
+    subscriber.batch_execute(interrupt).await.unwrap();
+    cluster.sql("ALTER SUBSCRIPTION late ENABLE").await;
+
+    let table = cluster.sql("SELECT 'rows'::regclass::oid").await;
+    let both = format!(
+        "no changes arrive for subscription slotless in database postgres, \
+         the table with OID {table} of subscription late in database postgres\n"
+    );
+    await_status(&cluster, 0, 1, &both).await;
+    for name in ["slotless", "late"] {
+        cluster.sql(&format!("ALTER SUBSCRIPTION {name} DISABLE")).await;
+    }
+    let has_ended = async || {
+        !cluster
+            .get_latest(0, "/status")
+            .await
+            .contains("subscription-stalled")
+    };
+    cluster
+        .assert_eventually("the condition ends", RETURN_S, has_ended)
+        .await;
+}

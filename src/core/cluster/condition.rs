@@ -153,6 +153,7 @@ codes! {
     UpgradeRowsDiffer "upgrade-rows-differ" Durability Warning "run `matriarch upgrade status --verify`, and see docs/reference/upgrades.md#differences";
     SlotUnusable "slot-unusable" Durability Warning "check the slot's definition under `slots` in the dynamic configuration, and the member's log";
     SlotMissing "slot-missing" Durability Warning "let the slot's consumer advance";
+    SubscriptionStalled "subscription-stalled" Durability Warning "check the primary's PostgreSQL log, and see the runbook";
     SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer needed";
     DiskSpaceLow "disk-space-low" Resources Warning "free or add space; never remove files from pg_wal";
     DiskSlow "disk-slow" Resources Warning "check the load and the health of that disk, and any limit on its IOPS";

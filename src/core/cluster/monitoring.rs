@@ -152,6 +152,9 @@ pub struct Measurements {
     /// `None` on a standby, and until the sessions have been examined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uncovered: Option<UncoveredSessions>,
+    /// A few of the enabled subscriptions, or tables of them, that have been without a worker for some time.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalled_subscriptions: Vec<String>,
 }
 
 /// The client sessions without the commit hold, in which a cancel request ends the wait for a standby.

@@ -39,6 +39,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
                 .and_then(archive_failure)
                 .map(|text| Condition::new(Code::ArchiveFailing, text)),
         );
+        own.extend(stalled_subscriptions(leader));
     } else {
         own.extend(replay_problem(leader));
     }
@@ -211,6 +212,12 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
             ),
         ));
     }
+}
+
+fn stalled_subscriptions(primary: &Report) -> Option<Condition> {
+    let stalled = &primary.monitoring.measurements.as_ref()?.stalled_subscriptions;
+    let text = format!("no changes arrive for {}", list(stalled));
+    (!stalled.is_empty()).then(|| Condition::quoting(Code::SubscriptionStalled, text))
 }
 
 /// The most fundamental reason why sessions of a member lack the commit hold.

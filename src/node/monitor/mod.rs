@@ -42,6 +42,7 @@ pub(super) struct Monitor {
     hold_coverage: Periodic<commit_hold::HoldCoverage>,
     side_dirs: Periodic<side_dirs::SideDirs>,
     subscriptions: Periodic<subscriptions::Subscriptions>,
+    stalled: Periodic<subscriptions::StalledSubscriptions>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
     combined: Option<Arc<Measurements>>,
@@ -58,6 +59,7 @@ impl Monitor {
             hold_coverage: Periodic::start(runtime, Default::default()),
             side_dirs: Periodic::start(runtime, Default::default()),
             subscriptions: Periodic::start(runtime, Default::default()),
+            stalled: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
             combined: None,
@@ -81,6 +83,7 @@ impl Monitor {
             self.hold_coverage.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.subscriptions.update(input.clone(), observed.now),
+            self.stalled.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
         ];
@@ -111,6 +114,7 @@ impl Monitor {
             (self.hold_coverage.error(), Topic::Durability),
             (self.side_dirs.error(), Topic::Resources),
             (self.subscriptions.error(), Topic::Durability),
+            (self.stalled.error(), Topic::Durability),
             (self.suspended.error(), Topic::All),
             (self.vip.error(), Topic::All),
         ];
@@ -132,6 +136,7 @@ impl Monitor {
             hold_error: self.hold_library.value().cloned().flatten(),
             uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
+            stalled_subscriptions: self.stalled.value().cloned().unwrap_or_default(),
             suspended: self.suspended.value().cloned().unwrap_or_default(),
             vip_failure: self.vip.value().cloned().flatten(),
             ..measured

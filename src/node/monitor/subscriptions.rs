@@ -1,12 +1,16 @@
-//! In a synchronous mode, makes the primary's subscriptions wait for its standbys.
+//! Makes the primary's subscriptions wait for its standbys in a synchronous mode, and finds those that have stalled.
 
-use super::{Input, RETRY_MS};
+use super::{Input, PAUSE_MS, RETRY_MS};
 use crate::node::periodic::{Change, Check};
-use matriarch_core::cluster::{Failure, SyncMode};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Moment, SyncMode};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const INTERVAL_MS: u64 = 1_000;
 const MAX_REPORTED: usize = 5;
+/// How long a worker may be missing, ms. PostgreSQL starts one within 5 s, and it counts 5 s later.
+const PATIENCE_MS: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
@@ -61,5 +65,42 @@ impl Check for Subscriptions {
         failed.sort();
         self.failed = failed;
         Ok(self.failed.iter().take(MAX_REPORTED).cloned().collect())
+    }
+}
+
+/// The subscriptions and tables without a worker, and when each will count as stalled.
+#[derive(Default)]
+pub(super) struct StalledSubscriptions(BTreeMap<String, Moment>);
+
+impl Check for StalledSubscriptions {
+    type Input = Input;
+    type Value = Vec<String>;
+    const SUBJECT: &str = "the workers of the subscriptions";
+    const DEADLINE_MS: u64 = 60_000;
+
+    fn compare(before: &Input, now: &Input) -> Change {
+        Change::of_subject(before.postmaster, now.postmaster)
+    }
+
+    fn reset(&mut self) {
+        self.0.clear();
+    }
+
+    fn pause_ms(&self) -> u64 {
+        PAUSE_MS
+    }
+
+    async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
+        let idle = match &input.server {
+            Some((ops, probe)) if !probe.in_recovery => ops.session.idle_subscriptions().await?,
+            _ => Vec::new(),
+        };
+        let now = clock::now();
+        self.0.retain(|name, _| idle.contains(name));
+        for name in idle {
+            self.0.entry(name).or_insert(now.plus(PATIENCE_MS));
+        }
+        let stalled = self.0.iter().filter(|(_, due)| now >= **due);
+        Ok(stalled.map(|(name, _)| name.clone()).take(MAX_REPORTED).collect())
     }
 }
