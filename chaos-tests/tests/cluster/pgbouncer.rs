@@ -322,9 +322,14 @@ async fn no_client_inherits_the_session_of_another() {
     let (superuser, connection) = extension.connect(tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     superuser.batch_execute("CREATE EXTENSION dblink").await.unwrap();
+    // Every reset so far must have ended, because the drop of a table waits for this lock. Its creation does not.
+    let kept = "SELECT count(*) FROM pg_class WHERE relname = 'kept'";
+    let is_reset = async || superuser.query_one(kept, &[]).await.unwrap().get::<_, i64>(0) == 0;
+    pooled.cluster.until("all are reset", RETURN_S, is_reset).await;
+    let block = "BEGIN; LOCK pg_description IN SHARE MODE";
+    superuser.batch_execute(block).await.unwrap();
     for leave in [
-        "DO 'BEGIN FOR n IN 1..500 LOOP EXECUTE format(''CREATE TEMPORARY TABLE t%s (id serial)'', n); END LOOP; END'; \
-         SET statement_timeout = 20",
+        "CREATE TEMPORARY TABLE kept (); SET statement_timeout = 200",
         "SELECT setseed(0.5)",
         "SELECT dblink_get_connections()",
     ] {
@@ -336,6 +341,14 @@ async fn no_client_inherits_the_session_of_another() {
         bounded(first.batch_execute(&format!("{leave}; COMMIT")))
             .await
             .unwrap();
+        if leave.contains("statement_timeout") {
+            let has_failed = async || pooled.cluster.nodes[0].log().contains("due to statement timeout");
+            pooled
+                .cluster
+                .until("the reset fails", RETURN_S, has_failed)
+                .await;
+            superuser.batch_execute("COMMIT").await.unwrap();
+        }
         let session = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
         let has_ended = async || pooled.sql(&session).await == "0";
         pooled.cluster.until(leave, RETURN_S, has_ended).await;
