@@ -58,7 +58,12 @@ pub(crate) async fn deliver_here(proxy: &ProxyState, key: &BackendKey) -> bool {
     let routes = proxy.routes.latest();
     let is_reader = routes.rw.as_ref() != Some(&backend.server) && routes.ro.contains(&backend.server);
     // A commit that stops waiting for its standbys would be reported as successful.
-    if is_reader || !proxy.commit_proofs.waits(backend.key.pid()).await {
+    if is_reader
+        || !proxy
+            .commit_proofs
+            .waits(&backend.server, backend.key.pid())
+            .await
+    {
         signal.cancel();
         let connecting = server::connect_tls(proxy, &backend.server, backend.is_encrypted);
         deliver(connecting, &backend.key.request()).await;

@@ -4,6 +4,9 @@
 //! backend behind that waits forever. Everything the primary has answered is already in its WAL, so the proxy reads the flush
 //! position after the answer arrived. The answer is forwarded once as many synchronous standbys as a commit needs have flushed
 //! that position.
+//!
+//! Every question goes to the server of the session that asks. The routes name no primary while its gate is shut, although its
+//! sessions still finish their requests.
 
 use super::session::{Answer, Batch, Proofs, Ticket};
 use super::state::ProxyState;
@@ -40,10 +43,10 @@ const IS_WAITING: &str =
 
 /// A question of a session about the primary.
 pub(crate) enum Request {
-    /// Have the standbys received everything that the primary of this epoch has answered so far?
-    Proof(Epoch, oneshot::Sender<bool>),
-    /// Is this backend of the primary waiting for a standby?
-    Waits(i32, oneshot::Sender<bool>),
+    /// Have the standbys received everything that this server, the primary of this epoch, has answered so far?
+    Proof(Endpoint, Epoch, oneshot::Sender<bool>),
+    /// Is this backend of this server waiting for a standby?
+    Waits(Endpoint, i32, oneshot::Sender<bool>),
 }
 
 /// Passes requests of sessions to the task that queries the primary.
@@ -64,19 +67,24 @@ impl Default for ProofService {
 
 impl ProofService {
     /// Whether the standbys have received everything that the primary of this epoch has answered so far; `false` if unknown.
-    pub(crate) fn proof(&self, epoch: Epoch) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+    pub(crate) fn proof(
+        &self,
+        primary: &Endpoint,
+        epoch: Epoch,
+    ) -> Pin<Box<dyn Future<Output = bool> + Send>> {
         let (answer, answered) = oneshot::channel();
-        let asked = self.requests.try_send(Request::Proof(epoch, answer)).is_ok();
+        let request = Request::Proof(primary.clone(), epoch, answer);
+        let asked = self.requests.try_send(request).is_ok();
         Box::pin(async move {
             asked && matches!(tokio::time::timeout(PROOF_TIMEOUT, answered).await, Ok(Ok(true)))
         })
     }
 
     /// Whether this backend of the primary is waiting for a standby; `false` if unknown.
-    pub(crate) async fn waits(&self, pid: u32) -> bool {
+    pub(crate) async fn waits(&self, primary: &Endpoint, pid: u32) -> bool {
         let (answer, answered) = oneshot::channel();
         let asked = i32::try_from(pid).is_ok_and(|pid| {
-            let request = Request::Waits(pid, answer);
+            let request = Request::Waits(primary.clone(), pid, answer);
             self.requests.try_send(request).is_ok()
         });
         asked
@@ -104,13 +112,16 @@ struct Attempt {
 #[derive(Default)]
 struct ProofWaiters {
     epoch: Epoch,
+    /// The primary of that epoch, once a session has asked.
+    primary: Option<Endpoint>,
     proofs: Proofs,
     waiting: Vec<(Ticket, oneshot::Sender<bool>)>,
 }
 
 impl ProofWaiters {
-    fn add(&mut self, epoch: Epoch, answer: oneshot::Sender<bool>) {
+    fn add(&mut self, primary: Endpoint, epoch: Epoch, answer: oneshot::Sender<bool>) {
         if epoch == self.epoch {
+            self.primary = Some(primary);
             let ticket = self.proofs.want();
             self.waiting.push((ticket, answer));
         } else {
@@ -151,18 +162,16 @@ pub(crate) async fn run(proxy: Arc<ProxyState>) {
     let mut waiters = ProofWaiters::default();
     let mut attempt: Option<Attempt> = None;
     loop {
-        let (epoch, primary) = {
-            let routes = routes.latest_and_update();
-            (routes.epoch, routes.rw.clone())
-        };
+        let epoch = routes.latest_and_update().epoch;
         if epoch != waiters.epoch {
             attempt = None;
             waiters.set_epoch(epoch);
         }
         if attempt.is_none()
+            && let Some(primary) = &waiters.primary
             && let Some(batch) = waiters.proofs.begin()
         {
-            let client = client(&proxy, primary.as_ref()).await;
+            let client = proxy.superuser.to(&proxy, primary).await;
             attempt = Some(Attempt {
                 batch,
                 work: Box::pin(prove(client)),
@@ -171,18 +180,18 @@ pub(crate) async fn run(proxy: Arc<ProxyState>) {
         tokio::select! {
             _ = routes.changed() => {}
             request = requests.recv() => match request {
-                Some(Request::Proof(epoch, answer)) => {
+                Some(Request::Proof(primary, epoch, answer)) => {
                     let now = routes.latest().epoch;
                     if now != waiters.epoch {
                         attempt = None;
                         waiters.set_epoch(now);
                     }
-                    waiters.add(epoch, answer);
+                    waiters.add(primary, epoch, answer);
                 }
-                Some(Request::Waits(pid, answer)) => {
-                    let client = client(&proxy, primary.as_ref()).await;
+                Some(Request::Waits(server, pid, answer)) => {
+                    let proxy = proxy.clone();
                     tokio::spawn(async move {
-                        let row = match client {
+                        let row = match proxy.superuser.to(&proxy, &server).await {
                             Some(client) => client.query_one(IS_WAITING, &[&pid]).await.ok(),
                             None => None,
                         };
@@ -202,10 +211,6 @@ pub(crate) async fn run(proxy: Arc<ProxyState>) {
             }
         }
     }
-}
-
-async fn client(proxy: &ProxyState, primary: Option<&Endpoint>) -> Option<Arc<Client>> {
-    proxy.superuser.to(proxy, primary?).await
 }
 
 async fn outcome(attempt: &mut Option<Attempt>) -> bool {

@@ -426,7 +426,7 @@ impl Relay {
             && let Some(epoch) = self.server.epoch
         {
             self.suspension = Some(Suspension::Proof(
-                self.proxy.commit_proofs.proof(epoch),
+                self.proxy.commit_proofs.proof(&self.server.endpoint, epoch),
                 kept.to_vec(),
             ));
             return now;

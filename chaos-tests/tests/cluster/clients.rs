@@ -282,6 +282,31 @@ async fn a_session_is_moved_with_its_state_or_terminated() {
     }
 }
 
+/// The server has no commit hold, so the proxy has to ask it about every commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_is_answered_while_the_gate_is_shut() {
+    let server = Server::start();
+    let [old, new] = server.at.map(|at| (at, POSTGRES_PORT));
+    let dir = tempfile::tempdir().unwrap();
+    let setup = ProxySetup {
+        is_movable: true,
+        ..ProxySetup::new(server.at[0], PORT, old)
+    };
+    let mut proxy = StandaloneProxy::start(dir.path(), &setup);
+    let admin = server.connect(POSTGRES_PORT, "user=postgres").await;
+    let writer = server.connect(PORT, "user=postgres").await;
+    writer.batch_execute("BEGIN; CREATE TABLE kept ()").await.unwrap();
+    let idle = server.connect(PORT, "user=postgres application_name=idle").await;
+    idle.batch_execute("SET work_mem = '5MB'").await.unwrap();
+
+    proxy.set_primary(1, None, Some(new));
+    // The idle session is examined once the proxy knows that the gate is shut.
+    let examined =
+        "SELECT query NOT LIKE 'SET work_mem%' FROM pg_stat_activity WHERE application_name = 'idle'";
+    await_value(&admin, examined, "t").await;
+    writer.batch_execute("COMMIT").await.unwrap();
+}
+
 /// Whether psql can log in at the proxy with these options of libpq.
 async fn logs_in(at: Ipv4Addr, options: &str) -> bool {
     let to = format!("host={at} port={PORT} user=postgres password={PASSWORD} connect_timeout=60 {options}");
