@@ -68,7 +68,9 @@ impl Certificates {
     ) -> Option<(PathBuf, PathBuf)> {
         self.shown.clone().or_else(|| {
             let section = config.postgresql.as_ref().filter(|_| !self.has_server)?;
-            let shared = Some(&settings.postgresql.parameters).filter(|_| section.dynamic_commands);
+            let shared = section
+                .dynamic_commands
+                .then_some(&settings.postgresql.parameters);
             let value = |name: &str| section.parameters.get(name).or_else(|| shared?.get(name));
             let file = |name, default| section.data_dir.join(value(name).map_or(default, String::as_str));
             value("ssl")
@@ -461,7 +463,7 @@ mod tests {
         let mut params = rcgen::CertificateParams::new(vec!["node1".to_owned()]).unwrap();
         let year = |s: i64| {
             let date = jiff::Timestamp::from_second(s).unwrap();
-            date.to_zoned(jiff::tz::TimeZone::UTC).date()
+            date.to_zoned_datetime(jiff::tz::TimeZone::UTC).date()
         };
         let end = year(now_s + days * DAY_S);
         params.not_after = rcgen::date_time_ymd(

@@ -1,5 +1,5 @@
 // What the JavaScript drivers have in common: words come in, answers go out.
-const lines = require('readline').createInterface({ input: process.stdin });
+const lines = require('node:readline').createInterface({ input: process.stdin });
 
 exports.judged = (product, setting) =>
   product === 42 && setting === '7min' ? 'same' : `wrong ${product} ${setting}`;

@@ -133,7 +133,7 @@ pub fn write_node_file(node: &mut Node, file: &Value, tls: &Arc<ClientConfig>) -
 pub fn tls_config(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&fs::read(authorities)?).flatten());
-    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let tls = ClientConfig::builder_with_provider(Arc::new(matriarch_base::tls::provider()))
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .with_root_certificates(roots)

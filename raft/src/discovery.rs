@@ -274,12 +274,12 @@ mod tests {
             &[("b:1", of(1, 7, true, true)), ("c:1", of(2, 1, false, false))],
             false,
         );
-        assert!(matches!(outcome, Outcome::Join { .. }), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Join { .. });
         let outcome = decide(
             &[("b:1", of(1, 1, false, true)), ("c:1", of(2, 1, false, true))],
             false,
         );
-        assert!(matches!(outcome, Outcome::Object(_)), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Object(_));
     }
 
     #[test]
@@ -289,10 +289,10 @@ mod tests {
 
     #[test]
     fn a_wiped_initial_voter_waits_for_the_group_it_bootstrapped() {
-        assert!(matches!(
+        std::assert_matches!(
             decide(&[("b:1", formed(1)), ("c:1", empty(9))], false),
             Outcome::Object(_)
-        ));
+        );
         assert!(
             forms(&decide(&[("b:1", formed(7)), ("c:1", empty(9))], false)),
             "the same store may go on"
@@ -334,10 +334,10 @@ mod tests {
             why.contains(r#"["a:1", "b:1"]"#) && why.contains(r#"["a:1", "b:1", "c:1"]"#),
             "{why}"
         );
-        assert!(matches!(
+        std::assert_matches!(
             decide(&[("b:1", FormationState::Joiner), ("c:1", empty(9))], false),
             Outcome::Object(_)
-        ));
+        );
     }
 
     #[test]

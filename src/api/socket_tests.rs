@@ -281,7 +281,7 @@ async fn a_port_in_use_is_one_clear_error() {
     )
     .await
     .unwrap_err();
-    assert!(matches!(error, ApiError::Listen { .. }));
+    std::assert_matches!(error, ApiError::Listen { .. });
     let expected = format!(
         "restapi.listen: could not listen on {}: Address already in use",
         server.address
@@ -307,12 +307,12 @@ async fn bad_addresses_and_headers_are_found_at_the_start() {
     }
     let mut odd = options("127.0.0.1:0".into());
     odd.extra_headers.push(("two words".into(), "x".into()));
-    assert!(matches!(
+    std::assert_matches!(
         serve(odd, facts_rx, Operator::default(), std::future::pending())
             .await
             .unwrap_err(),
         ApiError::Header { .. }
-    ));
+    );
 }
 
 #[tokio::test]

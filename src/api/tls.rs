@@ -127,7 +127,7 @@ fn client_verifier(
 
 /// The crypto provider with only the `wanted` cipher suites, in that order.
 fn provider(wanted: Option<&[u16]>) -> CryptoProvider {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = matriarch_base::tls::provider();
     if let Some(wanted) = wanted {
         let rank = |suite: &SupportedCipherSuite| {
             let number = u16::from(suite.suite());

@@ -115,7 +115,7 @@ impl Authority {
         server: &ApiHandle,
         identity: Option<&Path>,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        self.connect_with(server, identity, rustls::crypto::ring::default_provider())
+        self.connect_with(server, identity, matriarch_base::tls::provider())
             .await
     }
 
@@ -267,7 +267,7 @@ async fn certificate_reload_keeps_open_connections_and_rejects_an_invalid_file()
 
 /// A crypto provider with a single cipher suite.
 fn only(suite: u16) -> CryptoProvider {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = matriarch_base::tls::provider();
     provider
         .cipher_suites
         .retain(|known| u16::from(known.suite()) == suite);
@@ -312,7 +312,7 @@ async fn only_configured_cipher_suites_are_negotiated_in_the_configured_order() 
     }
 
     // The client prefers the opposite order.
-    let all = rustls::crypto::ring::default_provider;
+    let all = matriarch_base::tls::provider;
     server
         .control()
         .reload(options(&[new_aes_128, new_aes_256]))

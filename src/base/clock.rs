@@ -37,6 +37,6 @@ pub fn timestamp(at_ms: u64) -> jiff::Timestamp {
 }
 
 /// Wall time in the machine's time zone.
-pub fn local_time() -> jiff::Zoned {
-    timestamp(wall_ms()).to_zoned(jiff::tz::TimeZone::system())
+pub fn local_time() -> jiff::ZonedDateTime {
+    timestamp(wall_ms()).to_zoned_datetime(jiff::tz::TimeZone::system())
 }

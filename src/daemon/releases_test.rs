@@ -27,10 +27,7 @@ fn replayed(dir: &Path) -> Arc<State> {
     let outcome = matriarch_raft::recover(&settings, Box::new(machine), |found, _| {
         Err(found.given_up.len().to_string())
     });
-    assert!(
-        matches!(&outcome, Err(StartError::Declined(others)) if others == "2"),
-        "{outcome:?}"
-    );
+    std::assert_matches!(&outcome, Err(StartError::Declined(others)) if others == "2");
     matriarch_watch::Latest::latest(&state)
 }
 

@@ -235,24 +235,18 @@ mod tests {
     fn arming_is_refused_once_the_fence_has_begun_and_for_old_epochs() {
         let (page, _memory) = Page::create().unwrap();
         page.arm(Epoch(4), Moment(5000)).unwrap();
-        assert!(matches!(
-            page.arm(Epoch(3), Moment(9000)),
-            Err(GuardError::Refused(_))
-        ));
+        std::assert_matches!(page.arm(Epoch(3), Moment(9000)), Err(GuardError::Refused(_)));
         page.show_fence(Some(Epoch(4)), None);
-        assert!(matches!(
+        std::assert_matches!(
             page.arm(Epoch(4), Moment(9000)),
             Err(GuardError::Fenced(Epoch(4)))
-        ));
+        );
         page.show_fence(None, Some(Epoch(4)));
-        assert!(matches!(
+        std::assert_matches!(
             page.arm(Epoch(4), Moment(9000)),
             Err(GuardError::Fenced(Epoch(4)))
-        ));
+        );
         assert!(page.arm(Epoch(5), Moment(9000)).unwrap());
-        assert!(matches!(
-            page.arm(Epoch(5), Moment(u64::MAX)),
-            Err(GuardError::Deadline(_))
-        ));
+        std::assert_matches!(page.arm(Epoch(5), Moment(u64::MAX)), Err(GuardError::Deadline(_)));
     }
 }

@@ -108,7 +108,7 @@ impl Style {
     }
 
     fn time(&self, at_ms: u64) -> String {
-        let at = clock::timestamp(at_ms).to_zoned(self.zone.clone());
+        let at = clock::timestamp(at_ms).to_zoned_datetime(self.zone.clone());
         let wanted = self.log.dateformat.as_deref();
         match wanted.and_then(|date| jiff::fmt::strtime::format(date, &at).ok()) {
             Some(text) => text,

@@ -173,7 +173,7 @@ mod tests {
         for version in [LEVEL - 1, LEVEL] {
             assert_eq!(open(version).unwrap(), (version.into(), 7));
         }
-        assert!(matches!(open(LEVEL + 1), Err(LedgerError::Newer { .. })));
+        std::assert_matches!(open(LEVEL + 1), Err(LedgerError::Newer { .. }));
     }
 
     #[test]

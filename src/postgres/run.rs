@@ -467,7 +467,7 @@ mod tests {
         let asked = Program::new("postgres", Duration::from_secs(60)).arg("-C");
         assert_eq!(binaries.output(asked).unwrap(), "off\n");
         let late = binaries.output(Program::new("postgres", Duration::from_millis(50)));
-        assert!(matches!(late, Err(PostgresError::Late { .. })));
+        std::assert_matches!(late, Err(PostgresError::Late { .. }));
     }
 
     #[test]

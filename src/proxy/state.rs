@@ -410,7 +410,7 @@ impl ProxyState {
         self.notify(|signal| {
             let before = signal
                 .waiting
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, count);
             before.is_ok_and(|ticks| ticks >= TICKS)
         });
     }

@@ -72,7 +72,7 @@ impl ClientTls {
         let binding = chain.first().and_then(binding);
         let password = password.clone().map(Secret::new);
         let key = private_key(keyfile, password.as_ref()).map_err(ProxyError::file(keyfile))?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(matriarch_base::tls::provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

@@ -2,16 +2,15 @@
 
 use super::Vip;
 use futures_util::TryStreamExt;
-use rtnetlink::Handle;
-use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
-};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rtnetlink::packet_route::link::LinkAttribute;
+use rtnetlink::{AddressMessageBuilder, Handle};
 use std::net::IpAddr;
 use tokio::task::JoinSet;
 
 const IPV4_HOST_PREFIX: u8 = 32;
+/// The attempts to list the addresses. The kernel interrupts a listing when any address of the host changes.
+const LISTINGS: usize = 10;
 
 /// Why an operation on an interface failed.
 #[derive(Debug, thiserror::Error)]
@@ -74,10 +73,11 @@ impl Link {
     pub async fn open(vip: &Vip) -> Result<Self, LinkError> {
         let name = interface_name(vip)?;
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
-        let task = JoinSet::from_iter([connection]);
+        // If the connection fails, so do the requests.
+        let task = JoinSet::from_iter([async { drop(connection.await) }]);
         let found = handle
             .link()
-            .get()
+            .dump()
             .match_name(name.clone())
             .execute()
             .try_next()
@@ -137,30 +137,21 @@ impl Link {
         let found = self.matching(vip).await?.pop();
         // With another prefix length, the kernel would keep both addresses.
         let prefix = found.as_ref().map_or(vip.prefix, |found| found.header.prefix_len);
-        let mut request = self.handle.address().add(self.index, vip.address, prefix);
-        if prefix == IPV4_HOST_PREFIX {
-            // The library would make the address its own broadcast address.
-            let attributes = &mut request.message_mut().attributes;
-            attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-        }
-        if vip.address.is_ipv6() {
-            // The previous holder is fenced; duplicate address detection would only cost a second.
-            let message = request.message_mut();
-            message.header.flags |= AddressHeaderFlags::Nodad;
-            message
-                .attributes
-                .push(AddressAttribute::Flags(AddressFlags::Nodad));
-        }
         // For the kernel, `u32::MAX` means never.
         let seconds = u32::try_from((valid_ms / 1_000).max(1)).unwrap_or(u32::MAX);
-        let mut validity = CacheInfo::default();
-        validity.ifa_valid = seconds;
-        // A deprecated address is not chosen as the source of the node's own connections (RFC 6724 section 5, rule 3).
-        validity.ifa_preferred = if vip.address.is_ipv6() { 0 } else { seconds };
-        let attributes = &mut request.message_mut().attributes;
-        attributes.push(AddressAttribute::CacheInfo(validity));
-        request
-            .replace()
+        let address = AddressMessageBuilder::<IpAddr>::new()
+            .ifindex(self.index)
+            .address(vip.address, prefix);
+        let address = if vip.address.is_ipv6() {
+            // The previous holder is fenced; duplicate address detection would only cost a second.
+            // A deprecated address is not chosen as the source of the node's own connections (RFC 6724 section 5, rule 3).
+            address.flags(AddressFlags::NoDad).lifetimes(0, seconds)
+        } else {
+            address.lifetimes(seconds, seconds)
+        };
+        self.handle
+            .address()
+            .replace(address.build())
             .execute()
             .await
             .map_err(self.refused("add the virtual IP"))?;
@@ -179,26 +170,19 @@ impl Link {
     }
 
     async fn matching(&self, vip: &Vip) -> Result<Vec<AddressMessage>, LinkError> {
-        let mut all = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(self.index)
-            .execute();
-        let mut found = Vec::new();
-        let wanted = match vip.address {
-            IpAddr::V4(_) => AddressFamily::Inet,
-            IpAddr::V6(_) => AddressFamily::Inet6,
+        let list = || {
+            let addresses = self.handle.address().dump().match_ifindex(self.index);
+            addresses.match_family(vip.address.into()).execute().try_collect()
         };
-        while let Some(message) = all.try_next().await.map_err(self.refused("list the addresses"))? {
-            let same = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Address(address) | AddressAttribute::Local(address) if *address == vip.address);
-            if message.header.index == self.index
-                && message.header.family == wanted
-                && message.attributes.iter().any(same)
-            {
-                found.push(message);
+        let mut all: Result<Vec<AddressMessage>, _> = list().await;
+        for _ in 1..LISTINGS {
+            if matches!(all, Err(rtnetlink::Error::IncompleteDump)) {
+                all = list().await;
             }
         }
+        let mut found = all.map_err(self.refused("list the addresses"))?;
+        let same = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Address(address) | AddressAttribute::Local(address) if *address == vip.address);
+        found.retain(|message| message.attributes.iter().any(same));
         Ok(found)
     }
 }

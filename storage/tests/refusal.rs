@@ -82,9 +82,7 @@ fn a_store_of_another_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(Store::open(dir.path(), "flock", Options::default()).unwrap());
     let error = refused(dir.path(), "identity");
-    assert!(
-        matches!(&error, StorageError::OtherCluster { found, expected, .. } if found == "flock" && expected == "herd")
-    );
+    std::assert_matches!(&error, StorageError::OtherCluster { found, expected, .. } if found == "flock" && expected == "herd");
 }
 
 #[test]
@@ -150,14 +148,14 @@ fn a_damaged_identity_or_count_is_refused() {
     ] {
         let path = dir.path().join(name);
         change(&path, |bytes| bytes[at] ^= 0x10);
-        assert!(matches!(refused(dir.path(), name), StorageError::Corrupt { .. }));
+        std::assert_matches!(refused(dir.path(), name), StorageError::Corrupt { .. });
         change(&path, |bytes| bytes[at] ^= 0x10);
     }
     for name in ["identity", "synced", "log/db"] {
         let path = dir.path().join(name);
         let aside = dir.path().join("aside");
         fs::rename(&path, &aside).unwrap();
-        assert!(matches!(refused(dir.path(), name), StorageError::Corrupt { .. }));
+        std::assert_matches!(refused(dir.path(), name), StorageError::Corrupt { .. });
         fs::rename(&aside, &path).unwrap();
     }
     open(dir.path()).unwrap();
@@ -183,10 +181,7 @@ fn a_shortened_log_is_refused() {
     let whole = fs::read(&path).unwrap();
     for part in [0, 1, 30, 50, 70, 90] {
         fs::write(&path, &whole[..whole.len() * part / 100]).unwrap();
-        assert!(matches!(
-            refused(dir.path(), "log/db"),
-            StorageError::Corrupt { .. }
-        ));
+        std::assert_matches!(refused(dir.path(), "log/db"), StorageError::Corrupt { .. });
     }
 }
 
@@ -204,10 +199,7 @@ fn an_older_log_put_in_place_of_a_newer_one_is_refused() {
     older
         .iter()
         .for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
-    assert!(matches!(
-        refused(dir.path(), "log/db"),
-        StorageError::Corrupt { .. }
-    ));
+    std::assert_matches!(refused(dir.path(), "log/db"), StorageError::Corrupt { .. });
 }
 
 #[test]
@@ -229,10 +221,7 @@ fn a_flipped_byte_in_an_entry_is_refused() {
             damaged[place + 3] ^= 0x01;
         }
         fs::write(&path, damaged).unwrap();
-        assert!(matches!(
-            refused(dir.path(), "log/db"),
-            StorageError::Corrupt { .. }
-        ));
+        std::assert_matches!(refused(dir.path(), "log/db"), StorageError::Corrupt { .. });
     }
 }
 
@@ -323,14 +312,14 @@ fn a_damaged_snapshot_is_an_error_and_the_older_one_is_kept() {
         change(&newest, |bytes| bytes[at] ^= 1);
     }
     change(&newest, |bytes| bytes.truncate(700));
-    assert!(matches!(snapshots.load(), Err(StorageError::Corrupt { .. })));
+    std::assert_matches!(snapshots.load(), Err(StorageError::Corrupt { .. }));
     fs::write(&newest, sealed(9, b"snapshot", b"")).unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         snapshots.load(),
         Err(StorageError::NewerFormat {
             found: 9,
             known: 1,
             ..
         })
-    ));
+    );
 }

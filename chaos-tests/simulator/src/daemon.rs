@@ -191,8 +191,7 @@ fn execute(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
             renews,
         } => publish(world, n, *report, urgent, renews),
         Action::MarkLineage(lineage) => {
-            world.nodes[n].pg.lineage =
-                Some(lineage).filter(|_| world.mutation != Mutation::LineageUnrecorded);
+            world.nodes[n].pg.lineage = (world.mutation != Mutation::LineageUnrecorded).then_some(lineage);
         }
         Action::Probe => probe_now(world, n),
         Action::Log(_, line) => world.log(|| format!("{n}: {line}")),

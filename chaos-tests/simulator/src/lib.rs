@@ -346,7 +346,7 @@ fn initial_state(world: &World, config: &str) -> State {
             act,
         };
         let outcome = apply::apply(&mut state, &command, Vote::default());
-        assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Applied(_));
     }
     state
 }

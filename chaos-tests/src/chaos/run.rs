@@ -342,18 +342,15 @@ pub async fn check_final_state(
         .postgres
         .sql(final_state::DIGEST)
         .await?;
-    for node in 0..testbed.cluster.data_nodes().len() {
+    for node in testbed.cluster.data_nodes() {
         let end = boot_ns() + REPLAY_NS;
         loop {
-            let found = testbed.cluster.nodes[node]
-                .postgres
-                .sql(final_state::DIGEST)
-                .await;
+            let found = node.postgres.sql(final_state::DIGEST).await;
             if found.as_ref() == Ok(&wanted) {
                 break;
             }
             if boot_ns() > end {
-                let name = &testbed.cluster.nodes[node].name;
+                let name = &node.name;
                 verdict.violations.push(format!(
                     "{name} differs from the primary: {found:?}, not {wanted}"
                 ));

@@ -76,7 +76,7 @@ impl Upgrader {
     pub fn start(cluster: &TestCluster, production: Option<&Production>, to: u32, delay: Duration) -> Self {
         let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
         let backup = production.map(|production| NewBackup {
-            archive: Some(production.archive.clone()).filter(|_| !cluster.options.takes_backups),
+            archive: (!cluster.options.takes_backups).then(|| production.archive.clone()),
             members: production.members.iter().cloned().zip(dirs).collect(),
         });
         let files: Vec<PathBuf> = cluster.nodes.iter().map(crate::Node::file).collect();

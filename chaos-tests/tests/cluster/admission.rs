@@ -92,7 +92,9 @@ impl Login {
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::from_pem_file(dir.join("server.crt")));
         let mut tls = MakeRustlsConnect::new(
-            rustls::ClientConfig::builder()
+            rustls::ClientConfig::builder_with_provider(matriarch_base::tls::provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
                 .with_root_certificates(roots)
                 .with_no_client_auth(),
         );

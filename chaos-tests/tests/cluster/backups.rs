@@ -197,12 +197,9 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     assert_eq!(code, 0, "{printed}");
 
     assert_eq!(cluster.await_converged(STARTUP_S).await, primary);
-    for node in 0..3 {
-        let rows = cluster.nodes[node]
-            .postgres
-            .sql("SELECT count(*) FROM kept")
-            .await;
-        assert_eq!(rows.as_deref(), Ok("1"), "{}", cluster.nodes[node].name);
+    for node in &cluster.nodes {
+        let rows = node.postgres.sql("SELECT count(*) FROM kept").await;
+        assert_eq!(rows.as_deref(), Ok("1"), "{}", node.name);
     }
     let now: u32 = cluster.patroni_field(primary, "/timeline").await.parse().unwrap();
     assert!(now > timeline, "{timeline} -> {now}");

@@ -16,14 +16,10 @@ pub(crate) fn new_cluster_with(count: usize, options: Options) -> TestCluster {
         let (ip, port) = cluster.nodes[node].peer_addr();
         format!("'{ip}:{port}'")
     };
-    for node in 0..count {
-        let others = (0..3).filter(|other| *other != node).map(address);
-        let partners: Vec<String> = others.take(if node < 3 { 2 } else { 1 }).collect();
-        rewrite(
-            &cluster.nodes[node],
-            "partner_addrs:",
-            &format!("[{}]", partners.join(", ")),
-        );
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let others = (0..3).filter(|other| *other != index).map(address);
+        let partners: Vec<String> = others.take(if index < 3 { 2 } else { 1 }).collect();
+        rewrite(node, "partner_addrs:", &format!("[{}]", partners.join(", ")));
     }
     cluster
 }

@@ -344,20 +344,20 @@ impl Session {
 
 /// Without process ids, and without numbers of objects, which are others in another database.
 fn normalize(kind: u8, mut body: Vec<u8>) -> Vec<u8> {
-    let own = |number: &mut [u8]| {
-        if u32::from_be_bytes((&*number).try_into().unwrap()) >= 16_384 {
+    let own = |number: &mut [u8; 4]| {
+        if u32::from_be_bytes(*number) >= 16_384 {
             number.fill(0);
         }
     };
     match kind {
         b'A' => body[..4].fill(0),
-        b't' => body[2..].chunks_exact_mut(4).for_each(own),
+        b't' => body[2..].as_chunks_mut().0.iter_mut().for_each(own),
         b'T' => {
             let mut at = 2;
             while at < body.len() {
                 at += body[at..].iter().position(|byte| *byte == 0).unwrap() + 1;
-                own(&mut body[at..at + 4]);
-                own(&mut body[at + 6..at + 10]);
+                own(body[at..].first_chunk_mut().unwrap());
+                own(body[at + 6..].first_chunk_mut().unwrap());
                 at += 18;
             }
         }

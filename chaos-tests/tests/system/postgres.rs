@@ -471,10 +471,7 @@ async fn full_lifecycle() {
         refused.contains("pg_rewind") && !refused.contains("secret"),
         "{refused}"
     );
-    assert!(matches!(
-        a.postgres.data().inspect().unwrap(),
-        DataDir::Present(_)
-    ));
+    std::assert_matches!(a.postgres.data().inspect().unwrap(), DataDir::Present(_));
     a.postgres.rewind(&b.endpoint, &|_| ()).await.unwrap();
     let end = a.postgres.wal().end(hint).await.unwrap().unwrap();
     assert_eq!((end.timeline, end.lsn > fork.switch), (Timeline(3), true));
@@ -504,10 +501,7 @@ async fn full_lifecycle() {
     // Old data is moved aside and removed only when asked; a rewind that never ended is no data.
     let rewinding = dir.path().join("a-1.rewinding");
     std::fs::rename(&a.data_dir, &rewinding).unwrap();
-    assert!(matches!(
-        a.postgres.data().inspect().unwrap(),
-        DataDir::Incomplete(_)
-    ));
+    std::assert_matches!(a.postgres.data().inspect().unwrap(), DataDir::Incomplete(_));
     assert!(a.postgres.data().has_marker());
     let aside = a.postgres.old_data().move_aside().unwrap().unwrap();
     assert_eq!(a.postgres.data().inspect().unwrap(), DataDir::Absent);

@@ -64,8 +64,7 @@ impl Image {
 
 /// Decodes a sequence of little-endian numbers.
 pub(crate) fn commands(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    let number = |chunk: &[u8]| u64::from_le_bytes(chunk.try_into().unwrap());
-    bytes.chunks_exact(8).map(number)
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)
 }
 
 /// The disk of a site; it survives the node's crashes.

@@ -16,6 +16,12 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::errors::StartError;
 use crate::settings::{Settings, TlsFiles};
 
+/// The cryptography of connections between members.
+#[expect(deprecated, reason = "as in `matriarch_base::tls`")]
+fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The TLS configuration for accepting and opening connections.
 pub(crate) struct Tls {
     pub(crate) acceptor: TlsAcceptor,
@@ -45,7 +51,7 @@ impl Tls {
     fn self_signed() -> Result<Tls, Box<dyn std::error::Error>> {
         let made = rcgen::generate_simple_self_signed(Vec::new())?;
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_no_client_auth()
@@ -97,7 +103,7 @@ impl Tls {
             .map(revoked)
             .transpose()?
             .unwrap_or_default();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         let roots = Arc::new(roots);
         // A revocation list only covers certificates of its own CA.
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())

@@ -355,13 +355,13 @@ fn openraft_values_round_trip_through_the_wire_types() {
 #[test]
 fn each_kind_of_corruption_returns_its_own_error() {
     let good = seal(&vote()).unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         open::<LogIdBytes>(&good),
         Err(EnvelopeError::Kind {
             found: 2,
             expected: 1
         })
-    ));
+    );
     let reseal = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = good[..good.len() - 4].to_vec();
         change(&mut bytes);
@@ -369,10 +369,10 @@ fn each_kind_of_corruption_returns_its_own_error() {
         bytes.extend(crc);
         open::<VoteBytes>(&bytes)
     };
-    assert!(matches!(
+    std::assert_matches!(
         reseal(&|b| b[3] = 9),
         Err(EnvelopeError::Version { found: 9, known: 1 })
-    ));
+    );
     assert!(
         matches!(reseal(&|b| b.push(0)), Err(EnvelopeError::Damaged(_))),
         "trailing bytes"
@@ -385,7 +385,7 @@ fn each_kind_of_corruption_returns_its_own_error() {
     let mut bomb = vec![b'M', b'R', Request::KIND, 1, 8, 253];
     bomb.extend((1u64 << 60).to_le_bytes());
     bomb.extend(crc32c::crc32c(&bomb).to_le_bytes());
-    assert!(matches!(open::<Request>(&bomb), Err(EnvelopeError::Damaged(_))));
+    std::assert_matches!(open::<Request>(&bomb), Err(EnvelopeError::Damaged(_)));
 }
 
 #[test]

@@ -120,7 +120,7 @@ async fn garbage_oversized_frames_and_idle_connections_are_closed_without_a_resp
         }
         let mut byte = [0u8; 1];
         let end = timeout(STEP, connections[0].read(&mut byte)).await;
-        assert!(matches!(end, Ok(Ok(0) | Err(_))), "{end:?}");
+        std::assert_matches!(end, Ok(Ok(0) | Err(_)));
         closed_early |= began.elapsed() < HANDSHAKE;
         if closed_early {
             break;

@@ -150,10 +150,7 @@ async fn a_leader_without_a_quorum_stops_reporting_leadership() {
     assert!(lost.elapsed() < 10 * longest, "{:?}", lost.elapsed());
     assert!(cluster.group(leader).confirm().await.is_err());
     let refused = cluster.group(leader).propose(b"lost".to_vec()).await;
-    assert!(
-        matches!(refused, Err(ProposeError::Refused(_) | ProposeError::Unknown(_))),
-        "{refused:?}"
-    );
+    std::assert_matches!(refused, Err(ProposeError::Refused(_) | ProposeError::Unknown(_)));
     cluster.close().await;
 }
 

@@ -42,7 +42,7 @@ pub fn client_config(
     authorities: Option<&Path>,
     identity: Option<&ClientIdentity>,
 ) -> Result<ClientConfig, Invalid> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::tls::provider());
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(Invalid::new)?;
@@ -66,7 +66,7 @@ pub fn client_config(
 /// # Errors
 /// A file cannot be read, or that client would reject the certificate.
 pub fn verify_server_file(certificate: &Path, authorities: &Path) -> Result<(), Invalid> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::tls::provider());
     let verifier = Verifier::new(Verification::Signed, Some(authorities), provider)?;
     let chain = certificates(certificate)?;
     let (own, intermediates) = chain
@@ -165,7 +165,7 @@ mod tests {
         key: &KeyPair,
         version: &'static SupportedProtocolVersion,
     ) -> Result<(), String> {
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crate::tls::provider();
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
         let key = provider.key_provider.load_private_key(key).unwrap();
         let pair = sign::SingleCertAndKey::from(sign::CertifiedKey::new(vec![shown.clone()], key));

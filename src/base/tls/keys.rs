@@ -96,10 +96,7 @@ mod tests {
             private_key(&plain, Some(&pink)).unwrap().secret_der(),
             open.secret_der()
         );
-        assert!(matches!(
-            private_key(&encrypted, Some(&pink)),
-            Ok(PrivateKeyDer::Pkcs8(_))
-        ));
+        std::assert_matches!(private_key(&encrypted, Some(&pink)), Ok(PrivateKeyDer::Pkcs8(_)));
         let error_of = |path, password| private_key(path, password).unwrap_err().0;
         assert_eq!(
             error_of(&encrypted, None),

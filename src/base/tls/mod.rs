@@ -7,3 +7,12 @@ pub mod client;
 pub mod keys;
 pub mod pinned;
 mod signatures;
+
+/// The cryptography of every TLS connection except those between members.
+#[expect(
+    deprecated,
+    reason = "the other provider adds only post-quantum algorithms, and builds a large C library"
+)]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

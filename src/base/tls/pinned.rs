@@ -122,10 +122,7 @@ mod tests {
     ) -> (Arc<RootCertStore>, Arc<rustls::crypto::CryptoProvider>) {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pins.to_vec());
-        (
-            Arc::new(roots),
-            Arc::new(rustls::crypto::ring::default_provider()),
-        )
+        (Arc::new(roots), Arc::new(crate::tls::provider()))
     }
 
     fn certificate(years: [i32; 2]) -> CertificateDer<'static> {

@@ -1,7 +1,7 @@
 //! Parses the time of `--scheduled`.
 
 use crate::cli::{CliError, Console, refused};
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
@@ -27,7 +27,7 @@ pub(crate) fn given_or_asked(
     parse_in(&text, &clock::local_time())
 }
 
-fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {
+fn parse_in(text: &str, now: &ZonedDateTime) -> Result<Option<String>, CliError> {
     let text = text.trim();
     if text.is_empty() || text.eq_ignore_ascii_case("now") {
         return Ok(None);
@@ -40,7 +40,7 @@ fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {
     Ok(Some(iso(&moment)))
 }
 
-fn read(text: &str, now: &Zoned) -> Option<Zoned> {
+fn read(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     if let Ok(time) = text.parse::<Time>()
         && text.contains(':')
         && text.len() <= "hh:mm:ss".len()
@@ -48,7 +48,7 @@ fn read(text: &str, now: &Zoned) -> Option<Zoned> {
         return now
             .date()
             .to_datetime(time)
-            .to_zoned(now.time_zone().clone())
+            .to_zoned_datetime(now.time_zone().clone())
             .ok();
     }
     // A space may separate time and offset.
@@ -64,11 +64,11 @@ fn read(text: &str, now: &Zoned) -> Option<Zoned> {
         Some(offset) => TimeZone::fixed(offset),
         None => now.time_zone().clone(),
     };
-    civil.to_zoned(zone).ok()
+    civil.to_zoned_datetime(zone).ok()
 }
 
 /// Formats as Python's `isoformat`, with which other tools compare.
-fn iso(moment: &Zoned) -> String {
+fn iso(moment: &ZonedDateTime) -> String {
     let pattern = if moment.subsec_nanosecond() == 0 {
         "%Y-%m-%dT%H:%M:%S%:z"
     } else {
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn moments() {
-        let now: Zoned = "2026-11-21T02:42:38+02:00[+02:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-11-21T02:42:38+02:00[+02:00]".parse().unwrap();
         for (text, expected) in [
             ("now", None),
             ("", None),

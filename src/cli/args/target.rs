@@ -422,9 +422,9 @@ mod tests {
             config_file: Some(dir.path().join("no.yml")),
             ..Target::default()
         };
-        assert!(matches!(
+        std::assert_matches!(
             missing.resolve_in(&BTreeMap::new(), &LocalMachine::default()),
             Err(CliError::Config(_))
-        ));
+        );
     }
 }

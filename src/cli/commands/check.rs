@@ -153,7 +153,7 @@ fn machine(findings: &mut Findings, config: &Config) {
         let priority = format!("for the current user, {}", matriarch_base::sys::NO_REAL_TIME);
         findings
             .notes
-            .extend(Some(priority).filter(|_| !matriarch_base::sys::permits_real_time()));
+            .extend((!matriarch_base::sys::permits_real_time()).then_some(priority));
         findings
             .notes
             .extend(config.proxy.iter().filter_map(super::check_proxy::limit));

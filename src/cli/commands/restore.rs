@@ -9,7 +9,7 @@ use crate::cli::{CliError, Console, Target, refused};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use jiff::{Span, Timestamp, Zoned};
+use jiff::{Span, Timestamp, ZonedDateTime};
 use matriarch_core::cluster::{RecoveryTarget, RestoreMode};
 use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Finding, MOST};
 use matriarch_core::procedure::status::{ProcedureStatus, RestoreStatus, RunState};
@@ -199,8 +199,8 @@ impl Session<'_, '_> {
     }
 
     async fn start(&mut self, options: &RestoreCommand, to: &str) -> Result<CommandStatus, CliError> {
-        let target =
-            RecoveryTarget::parse(to, Some(&Zoned::now())).map_err(|why| CliError::Usage(why.to_string()))?;
+        let target = RecoveryTarget::parse(to, Some(&ZonedDateTime::now()))
+            .map_err(|why| CliError::Usage(why.to_string()))?;
         let (key, value) = field(&target);
         if let RecoveryTarget::Time(us) = target {
             self.console.say(&format!("Target: {} ({target})", local(us)))?;
@@ -409,7 +409,7 @@ impl Session<'_, '_> {
 
 /// The value of an option that is a time, or a duration before now; microseconds since 1970.
 fn moment(option: &str, text: &str) -> Result<i64, CliError> {
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let span = text.parse::<Span>().ok().filter(|_| !text.contains(':'));
     match (
         span.and_then(|span| now.checked_sub(span.abs()).ok()),
@@ -427,7 +427,7 @@ fn moment(option: &str, text: &str) -> Result<i64, CliError> {
 fn local(us: i64) -> String {
     Timestamp::from_microsecond(us)
         .unwrap_or_default()
-        .to_zoned(jiff::tz::TimeZone::system())
+        .to_zoned_datetime(jiff::tz::TimeZone::system())
         .strftime("%Y-%m-%d %H:%M:%S%.f%:z")
         .to_string()
 }
@@ -458,7 +458,7 @@ mod tests {
         let now = "2026-10-25T12:00:00Z"
             .parse::<Timestamp>()
             .unwrap()
-            .to_zoned(zone);
+            .to_zoned_datetime(zone);
         let read = |text| {
             RecoveryTarget::parse(text, Some(&now))
                 .map(|target| field(&target))

@@ -253,23 +253,14 @@ fn a_cluster_lifecycle_is_applied_as_recorded() {
 fn a_name_that_differs_in_case_only_is_refused() {
     let mut state = State::default();
     let register = |name: &str| command(Act::Register(info(name)), None);
-    assert!(matches!(
-        apply(&mut state, &register("node1"), VOTE),
-        Outcome::Applied(_)
-    ));
+    std::assert_matches!(apply(&mut state, &register("node1"), VOTE), Outcome::Applied(_));
     let refused = Outcome::Refused(
         "member name Node1 differs from node1 only in case, which PostgreSQL ignores in standby names"
             .to_owned(),
     );
     assert_eq!(apply(&mut state, &register("Node1"), VOTE), refused);
-    assert!(matches!(
-        apply(&mut state, &register("node1"), VOTE),
-        Outcome::Applied(_)
-    ));
-    assert!(matches!(
-        apply(&mut state, &register("node2"), VOTE),
-        Outcome::Applied(_)
-    ));
+    std::assert_matches!(apply(&mut state, &register("node1"), VOTE), Outcome::Applied(_));
+    std::assert_matches!(apply(&mut state, &register("node2"), VOTE), Outcome::Applied(_));
 }
 
 #[test]
@@ -300,7 +291,7 @@ fn each_primary_change_is_an_event_and_the_oldest_are_dropped() {
     let mut state = State::default();
     let mut does = |act| {
         let outcome = apply(&mut state, &command(act, None), VOTE);
-        assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Applied(_));
     };
     does(Act::Register(info("a")));
     does(bootstrap("a", 1));

@@ -6,7 +6,7 @@ use super::procedure::{Procedure, ProcedureOutcome, Work};
 use super::report::Fork;
 use super::{Failure, permanent};
 use jiff::civil::{Date, DateTime, Time};
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use super::state::State;
 use super::wal::{Lsn, Timeline, WalEnd};
@@ -159,7 +159,7 @@ impl RecoveryTarget {
     ///
     /// # Errors
     /// It looks like a time, but does not denote exactly one.
-    pub fn parse(text: &str, now: Option<&Zoned>) -> Result<Self, Failure> {
+    pub fn parse(text: &str, now: Option<&ZonedDateTime>) -> Result<Self, Failure> {
         let invalid = |why: &str| {
             permanent!("the target \"{text}\" {why}. Hint: use a value such as '2026-03-01 10:41:30+01'")
         };

@@ -107,7 +107,7 @@ fn an_unknown_field_is_ignored_and_an_unknown_variant_is_refused() {
     extended["Report"]["added_later"] = json!({"nested": [1, 2]});
     assert_eq!(rewritten(name, &extended), rewritten(name, &known));
     let refused = rewritten("Act", &json!({"AddedLater": {}}));
-    assert!(matches!(refused, Err(BadBytes::Newer(_))), "{refused:?}");
+    std::assert_matches!(refused, Err(BadBytes::Newer(_)));
 }
 
 #[test]

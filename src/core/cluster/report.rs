@@ -555,7 +555,7 @@ impl Report {
     /// The epoch in which it accepts writing clients.
     pub fn gate(&self) -> Option<Epoch> {
         match self.epoch_claim {
-            EpochClaim::Holding { epoch } => Some(epoch).filter(|_| self.serves),
+            EpochClaim::Holding { epoch } if self.serves => Some(epoch),
             _ => None,
         }
     }

@@ -31,7 +31,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<ScheduledTime, 
     let zoned = pieces
         .date()
         .to_datetime(time)
-        .to_zoned(TimeZone::fixed(offset))
+        .to_zoned_datetime(TimeZone::fixed(offset))
         .map_err(|_| unclear())?;
     let ms = u64::try_from(zoned.timestamp().as_millisecond()).unwrap_or(0);
     if ms < now_ms {

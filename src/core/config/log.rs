@@ -134,7 +134,7 @@ fn warn_unknown(reader: &mut Reader, unknown: &[String]) {
 
 fn dateformat(reader: &mut Reader, key: &str) -> Option<String> {
     let text = reader.text(key)?;
-    let example = jiff::Timestamp::default().to_zoned(jiff::tz::TimeZone::UTC);
+    let example = jiff::Timestamp::default().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     match jiff::fmt::strtime::format(&text, &example) {
         Ok(_) => Some(text),
         Err(error) => {

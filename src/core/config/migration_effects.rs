@@ -17,11 +17,10 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
     let watchdog = match (config.watchdog.mode, watchdog_timeout_s(settings.ttl_ms, config.watchdog.safety_margin_s)) {
         (WatchdogMode::Off, _) => None,
         (_, None) => Some(format!("cannot be used, because a ttl of {ttl} is too short for its timeout. Hint: raise ttl, or set watchdog.mode: off")),
-        (_, Some(seconds)) => Some(format!(
+        (_, Some(seconds)) => is_short.then(|| format!(
             "with a ttl of {ttl}, its timeout is {seconds} s: if the primary's machine stalls for that long, it is reset. Hint: if it can \
              stall, choose a longer ttl, or set watchdog.mode: off; a daemon that hangs is fenced without a watchdog"
-        ))
-        .filter(|_| is_short),
+        )),
     };
     let effects = [
         ("watchdog", watchdog.is_some(), watchdog.unwrap_or_default()),

@@ -87,14 +87,14 @@ impl<'a> Builder<'a> {
         loop {
             let (event, span) = self.event()?;
             match event {
-                Event::StreamEnd => break,
-                Event::StreamStart | Event::DocumentEnd => {}
-                Event::DocumentStart(..) if root.is_some() => {
+                Event::StreamEnd { .. } => break,
+                Event::StreamStart { .. } | Event::DocumentEnd { .. } => {}
+                Event::DocumentStart { .. } if root.is_some() => {
                     return Err(self.problem(line(&span), "contains more than one YAML document"));
                 }
-                Event::DocumentStart(..) => {
+                Event::DocumentStart { .. } => {
                     let (event, span) = self.event()?;
-                    root = Some(if matches!(event, Event::DocumentEnd) {
+                    root = Some(if matches!(event, Event::DocumentEnd { .. }) {
                         self.place(None).node(Value::Null)
                     } else {
                         self.node(event, &span, 0)?
@@ -110,8 +110,8 @@ impl<'a> Builder<'a> {
     fn event(&mut self) -> Result<(Event<'a>, Span), Problem> {
         loop {
             match self.parser.next_event() {
-                None => return Ok((Event::StreamEnd, Span::default())),
-                Some(Ok((Event::Comment(..), _))) => {}
+                None => return Ok((Event::stream_end(), Span::default())),
+                Some(Ok((Event::Comment { .. }, _))) => {}
                 Some(Ok(pair)) => return Ok(pair),
                 Some(Err(error)) => {
                     let (line, why) = explained(self.text, &error);
@@ -125,19 +125,25 @@ impl<'a> Builder<'a> {
         self.count(1, depth, span)?;
         let place = self.place(line(span));
         let (node, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar {
+                value: text,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
                 let quoted_by_tag = tag.is_some_and(|tag| tag.is_yaml_core_schema_tag("str"));
-                let plain = style == ScalarStyle::Plain && !quoted_by_tag;
+                let plain = matches!(style, ScalarStyle::Plain { .. }) && !quoted_by_tag;
                 let node = if plain && is_null(&text) {
                     place.node(Value::Null)
                 } else {
                     place.scalar(text, plain)
                 };
-                (node, anchor)
+                (node, anchor_id)
             }
-            Event::SequenceStart(_, anchor, _) => (self.list(place, depth)?, anchor),
-            Event::MappingStart(_, anchor, _) => (self.map(place, depth)?, anchor),
-            Event::Alias(id) => {
+            Event::SequenceStart { anchor_id, .. } => (self.list(place, depth)?, anchor_id),
+            Event::MappingStart { anchor_id, .. } => (self.map(place, depth)?, anchor_id),
+            Event::Alias { anchor_id: id, .. } => {
                 let inside = "has an alias (*name) inside its own anchor";
                 let target = self.anchors.get(&id).map(size);
                 let values = target.ok_or_else(|| self.problem(line(span), inside))?;
@@ -169,7 +175,7 @@ impl<'a> Builder<'a> {
         let mut items = Vec::new();
         loop {
             let (event, span) = self.event()?;
-            if matches!(event, Event::SequenceEnd) {
+            if matches!(event, Event::SequenceEnd { .. }) {
                 return Ok(place.node(Value::List(items)));
             }
             items.push(self.node(event, &span, depth + 1)?);
@@ -181,7 +187,7 @@ impl<'a> Builder<'a> {
         let mut merged = Vec::new();
         loop {
             let (event, span) = self.event()?;
-            if matches!(event, Event::MappingEnd) {
+            if matches!(event, Event::MappingEnd { .. }) {
                 break;
             }
             let key_line = line(&span);

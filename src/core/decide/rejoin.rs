@@ -186,16 +186,13 @@ mod tests {
                 switch: Lsn(switch),
             })
         };
-        assert!(matches!(
-            decided(end(3, 150), fork(1, 90), None),
-            Rejoin::Clone(_)
-        ));
+        std::assert_matches!(decided(end(3, 150), fork(1, 90), None), Rejoin::Clone(_));
         assert_eq!(decided(end(3, 150), fork(1, 100), None), Rejoin::Follow);
         // A fork at the same position is still another timeline if this copy never followed there.
-        assert!(matches!(
+        std::assert_matches!(
             decided(end(3, 150), fork(1, 100), Some(Timeline(1))),
             Rejoin::Clone(_)
-        ));
+        );
         assert_eq!(
             decided(end(3, 150), fork(1, 100), Some(Timeline(3))),
             Rejoin::Follow
@@ -217,7 +214,7 @@ mod tests {
             "an older sample proves nothing"
         );
         mine.primary = Some((Lsn(899), true));
-        assert!(matches!(rejoin(&history(), &mine), Rejoin::Ahead(_)));
+        std::assert_matches!(rejoin(&history(), &mine), Rejoin::Ahead(_));
     }
 
     fn end(timeline: u32, lsn: u64) -> WalEnd {

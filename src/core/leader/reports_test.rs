@@ -102,7 +102,7 @@ impl TestLeader {
             act,
         };
         let outcome = apply::apply(&mut self.scenario.state, &command, evaluation.vote);
-        assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
+        std::assert_matches!(outcome, Outcome::Applied(_));
     }
 
     /// All members but `a` keep reporting until the lease of `a` has expired.
@@ -453,10 +453,10 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
         let inner = leader.reports.lock();
         let received = &inner.reports[&"a".into()];
         assert_eq!(received.ended_at, Some(reported_at));
-        assert!(matches!(
+        std::assert_matches!(
             received.report.epoch_claim,
             EpochClaim::Ended { epoch: FIRST, .. }
-        ));
+        );
     }
     // Details that the daemon adds are kept from then on.
     let end = WalEnd {
@@ -475,14 +475,14 @@ fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
         });
         let inner = leader.reports.lock();
         let epoch_claim = &inner.reports[&"a".into()].report.epoch_claim;
-        assert!(matches!(epoch_claim, EpochClaim::Ended { end: known, .. } if *known == Some(end)));
+        std::assert_matches!(epoch_claim, EpochClaim::Ended { end: known, .. } if *known == Some(end));
     }
     leader.scenario.state.epoch = Epoch(2);
     leader.receive("a", |report| report.run = 9);
-    assert!(matches!(
+    std::assert_matches!(
         leader.reports.lock().reports[&"a".into()].report.epoch_claim,
         EpochClaim::Holding { .. }
-    ));
+    );
 }
 
 #[test]

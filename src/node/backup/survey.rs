@@ -230,7 +230,7 @@ impl Survey {
         let situation = Situation {
             repo: input.repo,
             wall_ms: clock::wall_ms(),
-            utc_offset_ms: i64::from(jiff::Zoned::now().offset().seconds()) * 1_000,
+            utc_offset_ms: i64::from(jiff::ZonedDateTime::now().offset().seconds()) * 1_000,
             has_gap,
             tablespaces: input.tablespaces().await?,
         };

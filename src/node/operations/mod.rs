@@ -99,7 +99,7 @@ pub(super) async fn run(
     let is_long = matches!(operation, Operation::Clone { .. } | Operation::Rewind { .. });
     let step = progress.subscribe();
     let log_progress = async {
-        for round in 0.. {
+        for round in 0..u32::MAX {
             tokio::time::sleep(Duration::from_millis(PROGRESS_LOG.pause_ms(round))).await;
             let seconds = clock::now().since(begun) / 1_000;
             tracing::info!(

@@ -69,12 +69,11 @@ fn segments(list: &[u8]) -> Vec<u32> {
         return Vec::new();
     }
     let count = usize::try_from(number(list, 4).unwrap_or_default()).unwrap_or_default();
-    let items = list
-        .get(16..)
-        .unwrap_or_default()
-        .chunks_exact(ITEM_BYTES)
-        .take(count);
-    let used = items.filter(|item| number(item, 4).is_some_and(|users| users > 0));
+    let (items, _) = list.get(16..).unwrap_or_default().as_chunks::<ITEM_BYTES>();
+    let used = items
+        .iter()
+        .take(count)
+        .filter(|item| number(*item, 4).is_some_and(|users| users > 0));
     used.filter_map(|item| number(item, 0)).collect()
 }
 

@@ -166,8 +166,8 @@ impl Route {
         stream.write_all(&SSL_REQUEST).await?;
         match stream.read_u8().await? {
             b'S' => {
-                let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host);
-                let stream = tls.map_err(|why| why.to_string())?.connect(stream).await?;
+                let Ok(tls) = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host);
+                let stream = tls.connect(stream).await?;
                 Box::pin(startup.log_in(stream)).await
             }
             b'N' if self.requires_tls => Err("server does not support TLS".to_owned().into()),

@@ -95,7 +95,7 @@ impl Session {
             // Recovery may end during the query, just when clients would have to wait for a new connection.
             let is_race =
                 |why: &tokio_postgres::Error| why.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE);
-            *kept = Some(live).filter(|_| answer.as_ref().err().is_none_or(is_race));
+            *kept = answer.as_ref().err().is_none_or(is_race).then_some(live);
             answer.map_err(refused("probe the server"))
         };
         with_timeout("probing the local PostgreSQL server", timeout, work).await

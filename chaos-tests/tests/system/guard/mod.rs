@@ -79,10 +79,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     guard.signal(Signal::SIGINT).await.unwrap();
     let state = until(&guard, "a clean exit", |state| state.exits == 1 && state.clean).await;
     assert_eq!((state.postmaster, state.last_exit), (None, Some(Exit::Code(0))));
-    assert!(matches!(
-        guard.signal(Signal::SIGINT).await,
-        Err(GuardError::Refused(_))
-    ));
+    std::assert_matches!(guard.signal(Signal::SIGINT).await, Err(GuardError::Refused(_)));
 
     let guard_pid = guard.pid().unwrap();
     guard.quit().await.unwrap();
@@ -264,10 +261,10 @@ async fn renewed_and_fenced() -> Result<(), String> {
     assert_eq!((state.postmaster, state.armed, state.exits), (None, None, 1));
     assert_eq!(fixture.pids(), Vec::<i32>::new());
     assert_ne!(comm(busy), "postgres");
-    assert!(matches!(
+    std::assert_matches!(
         guard.arm(Epoch(7), deadline.plus(60_000)),
         Err(GuardError::Fenced(Epoch(7)))
-    ));
+    );
     let quit_at = (deadline.0 - 300) * 1000;
     println!(
         "fence: last acknowledgement {} us, all reaped and notified {} us after deadline - 300 ms",
@@ -377,7 +374,7 @@ async fn postgresql_exits_with_its_guard_and_starts_under_a_new_guard() {
     assert_ne!(next, guard_pid);
     assert_eq!((state.postmaster, state.exits), (None, 1));
     assert_eq!(state.last_exit, Some(Exit::GuardDied));
-    assert!(matches!(guard.heartbeat(), 1..));
+    std::assert_matches!(guard.heartbeat(), 1..);
 
     guard.kill_all().await.unwrap();
     assert!(guard.watch().latest().clean);
@@ -480,7 +477,7 @@ async fn the_guard_does_not_stop_a_released_postgresql() {
     let (_, client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(600_000)).unwrap();
     let refused = guard.release().await;
-    assert!(matches!(refused, Err(GuardError::Refused(_))), "{refused:?}");
+    std::assert_matches!(refused, Err(GuardError::Refused(_)));
     guard.arm(Epoch(1), clock::now().plus(ENDLESS_MS)).unwrap();
     guard.release().await.unwrap();
     drop(guard);

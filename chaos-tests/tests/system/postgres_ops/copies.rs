@@ -212,10 +212,7 @@ async fn an_interrupted_rewind_leaves_no_startable_data_directory() {
     })
     .await;
     assert_nothing_starts(&dir);
-    assert!(matches!(
-        old.postgres.data().inspect().unwrap(),
-        DataDir::Incomplete(_)
-    ));
+    std::assert_matches!(old.postgres.data().inspect().unwrap(), DataDir::Incomplete(_));
     let aside = old.postgres.old_data().move_aside().unwrap().unwrap();
     assert!(aside.exists() && !inside.exists());
     old.copy(&new).await.unwrap();
@@ -241,10 +238,7 @@ async fn a_rewind_that_changed_nothing_puts_the_data_back() {
         why.contains("pg_rewind failed") && why.contains("Connection refused"),
         "{why}"
     );
-    assert!(matches!(
-        old.postgres.data().inspect().unwrap(),
-        DataDir::Present(_)
-    ));
+    std::assert_matches!(old.postgres.data().inspect().unwrap(), DataDir::Present(_));
     new.start().await;
     assert!(
         new.probed().await.in_recovery,
@@ -451,10 +445,7 @@ async fn an_exchange_for_a_restore_can_be_interrupted_anywhere() {
     let [first, second, third] =
         CopyId::all(Revision(1)).map(|id| CopyDir::for_production(&server.postgres, id));
     first.borrow().unwrap();
-    assert!(matches!(
-        server.postgres.data().inspect(),
-        Ok(DataDir::Incomplete(_))
-    ));
+    std::assert_matches!(server.postgres.data().inspect(), Ok(DataDir::Incomplete(_)));
 
     // The second half of an exchange, and then the first half of the next.
     second.borrow().unwrap();

@@ -108,10 +108,10 @@ async fn a_parameter_name_that_would_inject_configuration_is_refused() {
         parameters,
         ..ServerConf::default()
     };
-    assert!(matches!(
+    std::assert_matches!(
         server.postgres.conf().write(&conf).await,
         Err(PostgresError::Misconfigured(_))
-    ));
+    );
     assert_eq!(
         std::fs::read_to_string(server.data_dir().join("postgresql.conf")).unwrap(),
         before
@@ -240,7 +240,7 @@ async fn inspect_classifies_the_data_directory() {
     matriarch_chaos::cluster::chown_to_postgres(dir);
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Empty);
     std::fs::write(dir.join("thesis.txt"), "").unwrap();
-    assert!(matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_)));
+    std::assert_matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_));
     std::fs::remove_dir_all(dir).unwrap();
     let id = postgres.new_data().initdb(&[]).await.unwrap();
     let DataDir::Present(control) = postgres.data().inspect().unwrap() else {
@@ -248,12 +248,9 @@ async fn inspect_classifies_the_data_directory() {
     };
     assert_eq!((control.system_id, control.state.as_str()), (id, "shut down"));
     std::fs::remove_file(dir.join("global/pg_control")).unwrap();
-    assert!(matches!(
-        postgres.data().inspect().unwrap(),
-        DataDir::Incomplete(_)
-    ));
+    std::assert_matches!(postgres.data().inspect().unwrap(), DataDir::Incomplete(_));
     std::fs::write(dir.join("PG_VERSION"), "9.6\n").unwrap();
-    assert!(matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_)));
+    std::assert_matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_));
 }
 
 #[tokio::test]

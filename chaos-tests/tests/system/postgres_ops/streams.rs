@@ -251,7 +251,7 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
     let connected = "pg_stat_replication WHERE application_name = 'node-2' AND state = 'startup'";
     until("the connection", 10, async || count(connected).await == 1).await;
     let (ms, missing) = timed(session.await_stream(&"node-2".into())).await;
-    assert!(matches!(missing, Err(PostgresError::Late { .. })), "{missing:?}");
+    std::assert_matches!(missing, Err(PostgresError::Late { .. }));
     assert!((900.0..10_000.0).contains(&ms), "it gave up after {ms:.0} ms");
 
     // A stream that comes back meanwhile is seen. A machine that is too slow for it within the second may try again.
@@ -474,7 +474,7 @@ async fn a_server_that_hangs_is_noticed_and_comes_back() {
     }
     let from = boot_ns();
     let answer = server.session.probe().await;
-    assert!(matches!(answer, Err(PostgresError::Late { .. })), "{answer:?}");
+    std::assert_matches!(answer, Err(PostgresError::Late { .. }));
     assert!(Duration::from_nanos(boot_ns() - from) < Duration::from_secs(10));
     for pid in &pids {
         processes::thaw(*pid);

@@ -107,6 +107,6 @@ mod tests {
         authority(dir.path(), "demo").unwrap();
         std::fs::remove_file(dir.path().join("ca.key")).unwrap();
         let refused = authority(dir.path(), "demo").err();
-        assert!(matches!(refused, Some(CliError::Refused(why)) if why.contains("ca.key is missing")));
+        std::assert_matches!(refused, Some(CliError::Refused(why)) if why.contains("ca.key is missing"));
     }
 }

@@ -113,7 +113,7 @@ impl Layout {
             keeps = key.map_or(keeps, |key| {
                 key != "site" && !(self.is_witness(node) && WITH_DATA.contains(&key))
             });
-            result.extend(Some(std::mem::take(&mut comments)).filter(|_| keeps));
+            result.extend(keeps.then_some(std::mem::take(&mut comments)));
             result.extend(
                 self.site_of(node)
                     .filter(|_| key == Some("name"))

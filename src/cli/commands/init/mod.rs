@@ -778,10 +778,12 @@ fn parse_repository(text: &str) -> Result<String, Failure> {
 
 /// A time is written with its offset, so that it means the same on every node.
 fn parse_target(text: &str) -> Result<String, Failure> {
-    Ok(match RecoveryTarget::parse(text, Some(&jiff::Zoned::now()))? {
-        time @ RecoveryTarget::Time(_) => time.to_string(),
-        _ => text.to_owned(),
-    })
+    Ok(
+        match RecoveryTarget::parse(text, Some(&jiff::ZonedDateTime::now()))? {
+            time @ RecoveryTarget::Time(_) => time.to_string(),
+            _ => text.to_owned(),
+        },
+    )
 }
 
 fn parse_directory(text: &str) -> Result<PathBuf, Failure> {

@@ -446,7 +446,7 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
     }
     let change = Act::ChangeVersion {
         epoch: state.epoch.next(),
-        quorum: Some(quorum).filter(|_| view.settings.synchronous_mode != SyncMode::Off),
+        quorum: (view.settings.synchronous_mode != SyncMode::Off).then_some(quorum),
     };
     let swapped = Upgrade {
         phase: Exchange,

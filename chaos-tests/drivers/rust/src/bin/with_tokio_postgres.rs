@@ -76,6 +76,7 @@ fn config() -> Config {
 
 impl Driver for Session {
     async fn connect() -> Result<Self, String> {
+        #[expect(deprecated, reason = "the provider that the product uses")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
