@@ -384,10 +384,11 @@ pub fn matriarch_binary() -> PathBuf {
         return PathBuf::from(path);
     }
     let me = std::env::current_exe().expect("this program knows its path");
+    // A test is in `build/PACKAGE/HASH/out` below the directory of its profile.
     let beside = me
         .ancestors()
         .skip(1)
-        .take(2)
+        .take(5)
         .map(|dir: &Path| dir.join("matriarch"));
     beside.into_iter().find(|path| path.is_file()).unwrap_or_else(|| {
         panic!(
