@@ -526,7 +526,7 @@ async fn the_slots_of_clients_follow_the_primary_and_are_lost_rather_than_skip_r
         let is_noted = async || {
             cluster.sql("CHECKPOINT").await;
             cluster.sql(&consume("waits")).await;
-            std::fs::read_to_string(&note).is_ok_and(|text| text.ends_with("free"))
+            std::fs::read_to_string(&note).is_ok_and(|text| text.contains(" free "))
         };
         cluster
             .until("the standby has seen the list", STARTUP_S, is_noted)
