@@ -358,6 +358,28 @@ async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_count_in_electi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_is_cloned_if_the_primary_sends_the_same_damaged_record_again() {
+    let (cluster, primary) = filled(Options::synchronous("quorum")).await;
+    let standbys = cluster.others(primary);
+    sql(&cluster, standbys[0], "SELECT pg_wal_replay_pause()").await;
+    let place = insert_marked(&cluster, primary, 5_000, 4_000).await;
+    for standby in &standbys {
+        await_received(&cluster, primary, *standby).await;
+    }
+    for node in [primary, standbys[0]] {
+        damage(&cluster.nodes[node], &place);
+    }
+    sql(&cluster, standbys[0], "SELECT pg_wal_replay_resume()").await;
+    await_log(
+        &cluster,
+        standbys[0],
+        "is still damaged after it was fetched again",
+    )
+    .await;
+    assert_eq!(await_rows(&cluster, "10000").await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
     // With this ttl a crashed primary is started again in place.
     let (cluster, primary) = filled(Options {

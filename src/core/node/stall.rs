@@ -8,6 +8,7 @@
 //! | 5 s | the WAL that it received is damaged, or part of an abandoned record | a restart | `wal_check.rs` |
 //! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
 //! | 15 s | | the archive | `restore_command.rs` |
+//! | 20 s | two restarts have fetched the same damaged record | a clone | here |
 //! | 30 s | it waits for WAL, and nothing outside this server explains that | a restart | here |
 //! | 30 s more | it needs WAL that is removed, or of an earlier timeline | a clone | here |
 //! | 60 s | it is not consistent yet, and waits for a segment that the primary has removed | a clone | here |
@@ -26,7 +27,10 @@ pub(super) const REMOVED_MS: u64 = 2_000;
 pub(super) const DOUBT_MS: u64 = 3_000;
 pub(super) const STUCK_MS: u64 = 5_000;
 pub(super) const ARCHIVE_MS: u64 = 15_000;
+const STILL_DAMAGED_MS: u64 = 20_000;
 const UNEXPLAINED_MS: u64 = 30_000;
+/// How often a restart fetches the same record from the same primary again.
+const REFETCHES: u8 = 2;
 /// A stream that delivers nothing counts once it has lasted this long, ms. One that the primary ends with an error is shown as
 /// streaming for a moment, too.
 const ESTABLISHED_MS: u64 = 1_000;
@@ -56,6 +60,8 @@ pub(super) struct Stall {
     pub(super) is_starved: bool,
     /// Whether it was restarted for an unexplained stall, and has had no stream since.
     was_restarted: bool,
+    /// The epoch and the position at which it was last restarted with WAL that it had not replayed, and how often.
+    refetched: (Epoch, Option<Lsn>, u8),
     /// Since when it needs a clone.
     stranded_since: Option<Moment>,
 }
@@ -139,11 +145,24 @@ impl Stall {
             .is_some_and(|since| now.since(since) < ANNOUNCED_MS.end)
     }
 
+    /// How often it was restarted at its present position, in this epoch.
+    fn refetches(&self) -> u8 {
+        let (epoch, replayed, count) = self.refetched;
+        if (epoch, replayed) == (self.of.1, self.replayed) {
+            count
+        } else {
+            0
+        }
+    }
+
     /// Records that an operation begins.
     pub(super) fn begun(&mut self, operation: &Operation, now: Moment) {
         match operation {
             Operation::Stop(Stop::Standby { .. }) => {
-                self.was_restarted |= self.served_ms(now) >= UNEXPLAINED_MS
+                self.was_restarted |= self.served_ms(now) >= UNEXPLAINED_MS;
+                if self.received > self.replayed && self.served_ms(now) >= STUCK_MS {
+                    self.refetched = (self.of.1, self.replayed, self.refetches().saturating_add(1));
+                }
             }
             Operation::Clone { .. } | Operation::Rewind { .. } => {
                 self.was_restarted = false;
@@ -271,6 +290,11 @@ impl Core {
                 .is_some_and(|(primary, ..)| is_sound(&primary.report) && is_admitted(&primary.report))
     }
 
+    /// Whether the source's copy of the next record is damaged too, so that another restart is useless.
+    pub(super) fn is_still_damaged(&self, observed: &Observation) -> bool {
+        self.cannot_replay(observed) && self.stall.refetches() >= REFETCHES && self.retries.copies == 0
+    }
+
     /// Why this standby would wait forever. A removed segment never comes back, so an outdated report only makes it wait longer.
     fn why_stranded(&self, observed: &Observation) -> Option<String> {
         if let Some((needed, since)) = observed
@@ -284,6 +308,12 @@ impl Core {
                 .then(|| format!("it needs WAL from {needed} to become consistent, which neither {holder} nor the archive delivers"));
         }
         let probe = self.stalled_probe(observed)?;
+        if self.is_still_damaged(observed) && self.stall.served_ms(observed.now) >= STILL_DAMAGED_MS {
+            let replayed = probe.replayed?;
+            return Some(format!(
+                "the WAL after {replayed} is still damaged after it was fetched again"
+            ));
+        }
         let has = probe.received.max(probe.replayed)?;
         let has_tried_all = self.stall.was_restarted && self.is_unexplained(observed, probe);
         // A standby with delayed replay would seem to need WAL that it already has.

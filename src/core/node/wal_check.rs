@@ -292,7 +292,10 @@ impl Core {
 
     /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
     pub(super) fn fetch_wal_again(&self, observed: &Observation) -> Option<Operation> {
-        if self.wal_status(observed).is_some() || observed.state.pause.is_on() {
+        if self.wal_status(observed).is_some()
+            || observed.state.pause.is_on()
+            || self.is_still_damaged(observed)
+        {
             return None;
         }
         let replayed = observed.probe()?.replayed?;
@@ -390,7 +393,7 @@ impl Core {
     }
 
     /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
-    fn cannot_replay(&self, observed: &Observation) -> bool {
+    pub(super) fn cannot_replay(&self, observed: &Observation) -> bool {
         let readable = self
             .wal_end(observed)
             .zip(observed.probe().and_then(|probe| probe.replayed));
