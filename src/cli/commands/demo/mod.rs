@@ -109,7 +109,7 @@ async fn show(
         }
         let view = status::cluster_view(workspace, system_id.take()).await;
         system_id.clone_from(&view.system_id);
-        if !has_formed && view.is_complete() {
+        if !has_formed && view.is_complete() && writer.stats().rows > 0 {
             has_formed = true;
             screen.introduce(workspace);
         }

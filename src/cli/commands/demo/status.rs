@@ -39,13 +39,16 @@ pub(super) struct ClusterView {
 }
 
 impl ClusterView {
-    /// Whether there is a running primary and two streaming replicas.
+    /// Whether there is a running primary, and both replicas stream and acknowledge its commits.
     pub(super) fn is_complete(&self) -> bool {
         let primaries = self
             .members
             .iter()
             .filter(|m| m.is_primary() && m.state == "running");
-        let replicas = self.members.iter().filter(|m| m.state == "streaming");
+        let replicas = self
+            .members
+            .iter()
+            .filter(|m| m.role == "quorum_standby" && m.state == "streaming");
         primaries.count() == 1 && replicas.count() == 2
     }
 }
