@@ -160,9 +160,17 @@ unsafe extern "C" fn on_access(access: c_int, catalog: u32, oid: u32, part: c_in
     }
 }
 
-/// Whether the session may have state that `DISCARD ALL` keeps: the seed of `random()`, or connections of dblink.
+/// Whether the session may have state that `DISCARD ALL` keeps: the seed of `random()`, connections of dblink, or the global variables of a
+/// procedural language. A library that is merely preloaded has none until a user-defined function runs.
 pub(crate) unsafe fn survives_discard() -> bool {
-    IS_SEEDED.load(Relaxed) || unsafe { dlsym(null_mut(), c"dblink_connect".as_ptr()) }.is_some()
+    const STATEFUL: [&CStr; 4] = [
+        c"dblink_connect",
+        c"plperl_call_handler",
+        c"plpython3_call_handler",
+        c"pltcl_call_handler",
+    ];
+    let is_loaded = |symbol: &&CStr| unsafe { dlsym(null_mut(), symbol.as_ptr()) }.is_some();
+    IS_SEEDED.load(Relaxed) || COUNT.load(Relaxed) > 0 && STATEFUL.iter().any(is_loaded)
 }
 
 /// A line `OID XID` for each function.

@@ -322,6 +322,11 @@ async fn no_client_inherits_the_session_of_another() {
     let (superuser, connection) = extension.connect(tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     superuser.batch_execute("CREATE EXTENSION dblink").await.unwrap();
+    let perl = "CREATE EXTENSION plperl; CREATE FUNCTION keep() RETURNS void LANGUAGE plperl AS '$_SHARED{tenant} = 7'";
+    let has_perl = superuser.batch_execute(perl).await.is_ok();
+    if !has_perl {
+        skipped!("plperl is not installed");
+    }
     // Every reset so far must have ended, because the drop of a table waits for this lock. Its creation does not.
     let kept = "SELECT count(*) FROM pg_class WHERE relname = 'kept'";
     let is_reset = async || superuser.query_one(kept, &[]).await.unwrap().get::<_, i64>(0) == 0;
@@ -332,7 +337,13 @@ async fn no_client_inherits_the_session_of_another() {
         "CREATE TEMPORARY TABLE kept (); SET statement_timeout = 200",
         "SELECT setseed(0.5)",
         "SELECT dblink_get_connections()",
-    ] {
+    ]
+    .into_iter()
+    .chain(
+        ["SELECT keep()", "DO LANGUAGE plperl '$_SHARED{tenant} = 7'"]
+            .into_iter()
+            .filter(|_| has_perl),
+    ) {
         bounded(first.batch_execute("BEGIN")).await.unwrap();
         let pid: i32 = bounded(first.query_one("SELECT pg_backend_pid()", &[]))
             .await
