@@ -58,10 +58,28 @@ pub fn bin_dir_of(major: u32) -> Option<PathBuf> {
         .find(|dir| dir.join("pg_upgrade").is_file())
 }
 
+/// Whether that version is installed, in a release that `pg_upgrade` can reach. A minor release that stores the table option `pg_attver`
+/// cannot be upgraded to one that does not know it; that is reported as skipped.
+pub fn can_upgrade_to(major: u32) -> bool {
+    let Some(target) = bin_dir_of(major) else {
+        return false;
+    };
+    let has_option = |dir: PathBuf| {
+        let mut grep = std::process::Command::new("grep");
+        let found = grep.args(["-q", "pg_attver"]).arg(dir.join("postgres")).status();
+        found.expect("grep runs").success()
+    };
+    let is_outdated = has_option(bin_dir()) && !has_option(target);
+    if is_outdated {
+        crate::skipped!("PostgreSQL {major} needs a later minor release");
+    }
+    !is_outdated
+}
+
 /// The newest version up to 18, or up to `TO`, that a cluster can be upgraded to.
 pub fn newer_major() -> Option<u32> {
     let newest = std::env::var("TO").map_or(18, |to| to.parse().expect("TO is a major version"));
-    let Some(new) = (major() + 1..=newest).rfind(|major| bin_dir_of(*major).is_some()) else {
+    let Some(new) = (major() + 1..=newest).rfind(|major| can_upgrade_to(*major)) else {
         crate::skipped!("there is no version newer than {}", major());
         return None;
     };

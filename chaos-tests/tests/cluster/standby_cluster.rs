@@ -334,7 +334,7 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
     let old = plain::major();
     let Some(new) = MAJORS
         .rev()
-        .find(|major| *major > old && plain::bin_dir_of(*major).is_some())
+        .find(|major| *major > old && plain::can_upgrade_to(*major))
     else {
         return matriarch_chaos::skipped!("there is no version newer than {old}");
     };
