@@ -426,7 +426,7 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
     // The standby appears to be streaming and up to date.
     let sender = primary
         .postgres
-        .sql("SELECT pid FROM pg_stat_replication")
+        .sql("SELECT pid FROM pg_stat_replication WHERE state = 'streaming'")
         .await
         .unwrap();
     processes::send(sender.parse().unwrap(), Signal::SIGSTOP);

@@ -153,7 +153,7 @@ async fn unacknowledged_wal_is_rewound(a: &mut TestCluster, b: &TestCluster) {
     let primary = a.await_converged(STARTUP_S).await;
     let server = &a.nodes[primary].postgres;
     let senders = server.sql(
-        "SELECT string_agg(pid::text, ' ') FROM pg_stat_replication WHERE application_name NOT LIKE '%(far)'",
+        "SELECT string_agg(pid::text, ' ') FROM pg_stat_replication WHERE state <> 'startup' AND application_name NOT LIKE '%(far)'",
     );
     senders
         .await

@@ -2,6 +2,7 @@
 
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
+use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, plain};
 use matriarch_core::cluster::MAJORS;
 
@@ -80,8 +81,12 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     crate::health::await_healthy(&second, leader).await;
 
     // Both sites have a node1: no commit there may wait for one here.
-    let names = sql("SELECT string_agg(application_name, ' ') FROM pg_stat_replication").await;
-    assert!(names.ends_with(" (far)"), "{names}");
+    // The other site's polls are replication connections too, but never stream.
+    let names =
+        sql("SELECT string_agg(application_name, ' ') FROM pg_stat_replication WHERE state <> 'startup'")
+            .await;
+    let node = &second.nodes[leader];
+    assert_eq!(names, format!("{}@{}:{POSTGRES_PORT} (far)", node.name, node.ip));
 
     // Its leader is lost.
     second.nodes[leader].kill_all();
