@@ -20,6 +20,7 @@
 
 mod feedback;
 mod login;
+mod prepared_locks;
 mod reset;
 mod session_state;
 
@@ -236,6 +237,9 @@ unsafe extern "C" fn on_transaction_event(event: c_int, _: Pointer) {
             // A transaction that has written nothing does not wait.
             XACT_EVENT_PRE_COMMIT if GetTopTransactionIdIfAny() == 0 => {}
             XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE => {
+                if event == XACT_EVENT_PRE_PREPARE {
+                    prepared_locks::check();
+                }
                 // Commands such as VACUUM FULL commit repeatedly without starting a statement.
                 if deliver_deferred() {
                     ProcessInterrupts();

@@ -15,7 +15,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 /// A session of the unprivileged role `tenant` that has run these statements, each by itself.
-async fn tenant(node: &Node, database: &str, statements: &[&str]) -> Client {
+pub async fn tenant(node: &Node, database: &str, statements: &[&str]) -> Client {
     let mut config = node.postgres.client_config();
     config.user("tenant").password("tenant").dbname(database);
     let (client, connection) = config.connect(NoTls).await.unwrap();

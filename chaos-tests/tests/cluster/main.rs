@@ -43,6 +43,7 @@ mod operator;
 mod pause;
 mod pgbouncer;
 mod planned_stop;
+mod prepared_locks;
 mod primary_dies;
 mod process;
 mod promotion;

@@ -1,0 +1,123 @@
+//! Prepared transactions cannot fill the shared lock table, on the primary or on its successor.
+
+use crate::FAILOVER_S;
+use crate::encodings::tenant;
+use crate::health::await_healthy;
+use matriarch_chaos::{Node, STARTUP_S, TestCluster, generated};
+use serde_json::json;
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+const SHARE: u32 = 64;
+const PREPARED: u32 = 40;
+
+async fn start() -> (TestCluster, usize) {
+    let mut cluster = generated::cluster(3, "", |file| {
+        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
+        let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
+        parameters["max_prepared_transactions"] = json!(PREPARED);
+        parameters["max_locks_per_transaction"] = json!(SHARE);
+    })
+    .await;
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_converged(STARTUP_S).await;
+    cluster.sql("CREATE ROLE tenant LOGIN PASSWORD 'tenant'").await;
+    (cluster, primary)
+}
+
+/// Prepares a transaction with this many locks of its own. Returns whether there was room.
+async fn prepare(session: &Client, id: u32, locks: u32) -> bool {
+    let sql = format!(
+        "BEGIN; SELECT count(pg_advisory_xact_lock({id}, key)) FROM generate_series(1, {locks}) key; PREPARE TRANSACTION '{id}'"
+    );
+    let Err(why) = session.batch_execute(&sql).await else {
+        return true;
+    };
+    assert_eq!(why.code(), Some(&SqlState::OUT_OF_MEMORY), "{why:?}");
+    session.batch_execute("ROLLBACK").await.unwrap();
+    false
+}
+
+/// Prepares ever smaller transactions, two at a time, until not even one lock is accepted.
+async fn fill(node: &Node) {
+    let (one, other) = (
+        tenant(node, "postgres", &[]).await,
+        tenant(node, "postgres", &[]).await,
+    );
+    let (mut id, mut locks) = (1000, 1 << 14);
+    while locks > 0 {
+        if tokio::join!(prepare(&one, id, locks), prepare(&other, id + 1, locks)) == (false, false) {
+            locks /= 2;
+        }
+        id += 2;
+    }
+}
+
+async fn survives(cluster: &mut TestCluster, primary: usize) {
+    let names = "SELECT string_agg(gid, ' ' ORDER BY gid) FROM pg_prepared_xacts";
+    let prepared = cluster.sql(names).await;
+    let many = "SELECT count(pg_advisory_xact_lock(key)) FROM generate_series(1, 300) key";
+    tenant(&cluster.nodes[primary], "postgres", &[many]).await;
+    await_healthy(cluster, primary).await;
+
+    cluster.nodes[primary].kill_all();
+    let next = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+    assert_eq!(cluster.sql(names).await, prepared);
+    let session = tenant(&cluster.nodes[next], "postgres", &[many]).await;
+    for name in prepared.split(' ') {
+        session
+            .batch_execute(&format!("COMMIT PREPARED '{name}'"))
+            .await
+            .unwrap();
+    }
+    assert!(prepare(&session, 1, 3000).await, "the room has not returned");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prepared_transactions_get_their_share_and_leave_room_for_logins() {
+    let (mut cluster, primary) = start().await;
+    let session = tenant(&cluster.nodes[primary], "postgres", &[]).await;
+    for id in 0..PREPARED {
+        assert!(
+            prepare(&session, id, SHARE).await,
+            "transaction {id} has only its share"
+        );
+    }
+    for id in 0..PREPARED {
+        session
+            .batch_execute(&format!("ROLLBACK PREPARED '{id}'"))
+            .await
+            .unwrap();
+    }
+
+    // A standby holds these locks too.
+    cluster.sql("GRANT CREATE ON SCHEMA public TO tenant").await;
+    let views = "BEGIN; DO $$ BEGIN FOR n IN 1..2000 LOOP EXECUTE format('CREATE VIEW v%s AS SELECT', n); END LOOP; END $$;
+        PREPARE TRANSACTION 'views'";
+    session.batch_execute(views).await.unwrap();
+    fill(&cluster.nodes[primary]).await;
+    survives(&mut cluster, primary).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prepared_transactions_leave_room_in_a_table_that_has_lost_its_spare_memory() {
+    let (mut cluster, primary) = start().await;
+    let node = &cluster.nodes[primary];
+    // Many locks on few objects take the memory from which the table of objects would grow.
+    let shared = "BEGIN; SELECT count(pg_advisory_xact_lock_shared(key)) FROM generate_series(1, 4000) key";
+    let mut sessions = Vec::new();
+    loop {
+        let session = tenant(node, "postgres", &[]).await;
+        if session.batch_execute(shared).await.is_err() {
+            break;
+        }
+        sessions.push(session);
+    }
+    for session in sessions {
+        // The daemon may have terminated it.
+        let _ = session.batch_execute("ROLLBACK").await;
+    }
+    fill(node).await;
+    survives(&mut cluster, primary).await;
+}
