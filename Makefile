@@ -137,6 +137,7 @@ bench-all: harness
 ##   proxy       the overhead of the built-in proxy, HAProxy and PgBouncer (25 minutes; less with QUICK=1). DUEL=30 makes paired runs
 ##               against HAProxy only, VISITS=1000000 runs more short sessions, and TLS=1 encrypts all connections.
 ##   restore     restores of 2 GB beside plain pgBackRest, their cutovers, and failovers while the repository hangs (15 GB of disk)
+##   slowest     the slowest client of three drivers at the virtual IP; with PEERS=1 beside Patroni and keepalived. Requires root.
 ##   switchover  switchovers while pgbench runs through the proxies
 ##   upgrade     an upgrade to TO=18 and its rollback under load, and one in place; MANY=1 uses 20 databases with 10,000 tables
 LOAD ?= 300
@@ -148,12 +149,14 @@ options_growth = --trials $(TRIALS) $(if $(ONLY),--only "$(ONLY)")
 options_partial = --trials $(TRIALS)
 options_proxy = --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
 options_restore = --scale 137 --trials $(RESTORES)
+options_slowest = --trials $(TRIALS) $(if $(PEERS),--peers) $(if $(ONLY),--only "$(ONLY)")
 options_switchover = --trials $(TRIALS) --mode $(MODE)
 options_upgrade = $(TO) $(options_switchover) $(if $(MANY),--databases 20 --tables 10000 --scale 10 --quick)
 setup_proxy = .ci/prepare chaos; PGBOUNCER=$$(.ci/pgbouncer); export PGBOUNCER;
 setup_growth = .ci/prepare drivers;
 setup_partial = $(setup_proxy)
 setup_restore = .ci/seaweedfs || true;
+setup_slowest = .ci/prepare chaos; .ci/prepare all-drivers;
 setup_upgrade = .ci/versions $(TO);
 bench-%: harness
 	set -e; $(setup_$*) $(HARNESS)/bench --$* $(options_$*)

@@ -10,8 +10,8 @@
 
 use crate::renewal::Renewal;
 use matriarch_base::clock;
-use matriarch_core::cluster::CertificateStatus;
-use matriarch_core::config::{Config, PemContent};
+use matriarch_core::cluster::{CertificateStatus, ClientTls};
+use matriarch_core::config::{Config, PemContent, PostgresConfig};
 use matriarch_postgres::{self as postgres, Postgres};
 use matriarch_watch::Awaited;
 use rustls::{InconsistentKeys, sign::CertifiedKey};
@@ -55,6 +55,10 @@ pub struct Certificates {
     /// Whether that is known from the server's configuration files. They do not exist before a clone, and are empty or those of another
     /// server during a rewind or a restore. So only the files of a running server show that TLS is off.
     pub has_server: bool,
+    /// The certificates of the servers' CA, in PEM format.
+    pub authority: Option<Arc<str>>,
+    /// The strongest `sslmode` with which a client can connect to this node.
+    pub client_tls: ClientTls,
 }
 
 impl Certificates {
@@ -109,6 +113,8 @@ impl Certificates {
         };
         let mut unusable: Vec<String> = own.filter_map(describe).collect();
         let mut all = expiries(named(config));
+        let ca = config.postgresql.as_ref().and_then(PostgresConfig::server_ca);
+        let authority = ca.as_ref().and_then(|(file, _)| only_certificates(file));
         // A superuser of the database can name any file as the server's.
         let _as_owner = postgres::as_owner();
         unusable.extend(of_server.filter_map(describe));
@@ -126,7 +132,26 @@ impl Certificates {
             .into_iter()
             .map(|(name, file)| (format!("postgresql.parameters.{name}"), file));
         all.extend(expiries(server));
+        let has_own = config
+            .proxy
+            .as_ref()
+            .is_some_and(|proxy| proxy.certfile.is_some());
+        let client_tls = match (&shown, ca.filter(|_| authority.is_some() && !has_own)) {
+            (None, _) => ClientTls::Prefer,
+            (Some(_), None) => ClientTls::Require,
+            (Some((file, _)), Some((_, true)))
+                if config
+                    .vip
+                    .as_ref()
+                    .is_none_or(|vip| has_address(file, vip.address)) =>
+            {
+                ClientTls::VerifyFull
+            }
+            (Some(_), Some(_)) => ClientTls::VerifyCa,
+        };
         Self {
+            authority,
+            client_tls,
             shown,
             unusable,
             ..Self::with_warnings(all)
@@ -147,6 +172,21 @@ impl Certificates {
             ..Self::default()
         }
     }
+}
+
+/// The certificates of a PEM file, without a key that it may contain too.
+fn only_certificates(file: &Path) -> Option<Arc<str>> {
+    let found = CertificateDer::pem_file_iter(file).ok()?.flatten();
+    let blocks = Vec::from_iter(found.map(|der| pem::Pem::new("CERTIFICATE", der.to_vec())));
+    (!blocks.is_empty()).then(|| pem::encode_many(&blocks).into())
+}
+
+/// Whether the certificate in this file is valid for an IP address.
+fn has_address(file: &Path, address: std::net::IpAddr) -> bool {
+    CertificateDer::from_pem_file(file).is_ok_and(|der| {
+        let parsed = rustls::server::ParsedCertificate::try_from(&der);
+        parsed.is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, &address.into()).is_ok())
+    })
 }
 
 /// The expiry of each file that can be read.

@@ -64,6 +64,7 @@
 //! | `core/leader` | the state machine of the Raft leader | leases (`reports`), `switchover`, `membership` |
 //! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
 //! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |
+//! | `core/connect` | the connection strings of applications | |
 //! | `core/config` | the node file and the dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table` |
 //! | `core/postgres` | the types in which `postgres` reports what it observes | |
 //! | `base` | what several crates need of the system | the only `clock`, `durable` writes, processes that outlive the daemon (`helper`), `tls`, `sys` |
@@ -76,6 +77,7 @@
 //! | [`cli`] | the command line | the file of a command's name in `commands` |
 //! | [`daemon`] | the start, reload and stop of `matriarch run` | the order in which the parts start; [`renewal`] rereads the node file |
 //! | `proxy_control`, [`vip`], [`notify`] | the routing of clients: by the proxy, the virtual IP, HAProxy and PgBouncer | |
+//! | `tcp` | this machine's TCP connections, whichever process owns them | listing and resetting them, raw `segments`, unanswered `handshakes` |
 //! | [`log`], `rest_client`, `certificates` | logging; requests to a node's API; the expiry and reload of certificates | |
 //!
 //! `watch` (channels without locks) is shared with `raft/`, and `testing` supports the unit tests. The modules form layers, which
@@ -111,4 +113,5 @@ pub mod notify;
 mod proxy_control;
 pub mod renewal;
 mod rest_client;
+mod tcp;
 pub mod vip;

@@ -1,6 +1,7 @@
 //! Runs nodes on the files of `matriarch init`, with other paths and ports.
 
 use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
+use crate::chaos::network::CLIENTS;
 use crate::cluster::chown_to_postgres;
 use crate::node::{Node, matriarch};
 use crate::node_file::PASSWORD;
@@ -38,6 +39,29 @@ pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> 
         },
     );
     cluster.use_repository(None);
+    install(&mut cluster, options, on_loopback, edit).await;
+    cluster
+}
+
+/// Replaces the files of nodes that have a network of their own with those of `matriarch init OPTIONS`.
+pub async fn in_network(cluster: &mut TestCluster, options: &str, edit: impl Fn(&mut Value)) {
+    let adapt = |output: &Path, node: &Node| {
+        let mut file = copy_files(output, node, |text| text)?;
+        let rules = file["postgresql"]["pg_hba"]
+            .as_array_mut()
+            .expect("init writes rules");
+        rules.insert(0, json!(format!("host all postgres {CLIENTS} trust")));
+        Ok(file)
+    };
+    install(cluster, options, adapt, edit).await;
+}
+
+async fn install(
+    cluster: &mut TestCluster,
+    options: &str,
+    adapt: impl Fn(&Path, &Node) -> io::Result<Value>,
+    edit: impl Fn(&mut Value),
+) {
     let output = cluster.dir().join("init");
     let options = options.replace(
         "{repository}",
@@ -52,13 +76,12 @@ pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> 
     line.extend(cluster.nodes.iter().map(|node| format!(" {}", node.ip)));
     let (code, text) = matriarch(&line.split_whitespace().collect::<Vec<_>>()).await;
     assert_eq!(code, 0, "{line}: {text}");
-    let tls = tls_config(&ca_file(&cluster)).expect("init writes a CA certificate");
+    let tls = tls_config(&ca_file(cluster)).expect("init writes a CA certificate");
     for node in &mut cluster.nodes {
-        let mut file = on_loopback(&output, node).expect("the files of init are copied");
+        let mut file = adapt(&output, node).expect("the files of init are copied");
         edit(&mut file);
         write_node_file(node, &file, &tls).expect("the node file is written");
     }
-    cluster
 }
 
 /// The CA certificate of such a cluster.

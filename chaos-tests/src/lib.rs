@@ -35,6 +35,7 @@
 )]
 
 pub mod addresses;
+pub mod applications;
 pub mod certificate;
 pub mod chaos;
 pub mod clients;

@@ -6,4 +6,4 @@ matriarch:
     node3: {ansible_host: 10.0.0.13}
   vars:
     ansible_user: root
-    matriarch_init_options: [--proxy]
+    matriarch_init_options: []   # such as [--vip, 10.0.0.100/24]

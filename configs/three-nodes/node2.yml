@@ -76,3 +76,6 @@ postgresql:
     - hostssl all all {members} scram-sha-256
     - hostssl replication replicator {members} scram-sha-256
     - hostssl all all samenet scram-sha-256
+
+# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.
+proxy: {}

@@ -12,8 +12,8 @@ use super::query::Query;
 use super::wire::{Reply, dumps};
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use matriarch_core::cluster::{Facts, Moment};
-use matriarch_core::config;
 use matriarch_core::procedure::status::Procedures;
+use matriarch_core::{config, connect};
 
 /// A request, together with everything else that its answer depends on.
 pub struct ApiRequest<'a> {
@@ -58,6 +58,13 @@ fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
         "metrics" => Reply::text(metrics_text(facts, now, request.refused)),
         "status" => ok(health_document(facts, now)),
         "explain" => ok(explain_document(facts, now)),
+        connect::CA_FILE => match &facts.authority {
+            Some(pem) => Reply::text(pem.to_string()),
+            None => Reply::error(
+                StatusCode::NOT_FOUND,
+                "This node knows no CA of the PostgreSQL servers",
+            ),
+        },
         "liveness" => Reply::bare(liveness(facts, now)),
         "readiness" => Reply::bare(readiness(&request.query, facts, now)),
         "members" => ok(members_document(facts, now)),

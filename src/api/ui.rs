@@ -84,9 +84,7 @@ mod tests {
     #[test]
     fn the_page_loads_no_external_resources_and_inserts_no_markup() {
         for text in [PAGE, STYLE, SCRIPT] {
-            let foreign = text
-                .replace("http://www.w3.org/2000/svg", "")
-                .replace("postgresql://", "");
+            let foreign = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!foreign.contains("://"), "an address of somebody else's");
         }
         for word in [

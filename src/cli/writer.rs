@@ -8,6 +8,7 @@ use matriarch_base::tls::client::{Verification, client_config};
 use matriarch_core::cluster::Moment;
 use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -35,12 +36,12 @@ const INTERRUPTION_MS: u64 = 250;
 pub(super) struct WriteStats {
     /// Acknowledged rows.
     pub(super) rows: u64,
-    /// Time of the newest acknowledgement and the host that sent it.
-    pub(super) last: Option<(Moment, String)>,
+    /// Time of the newest acknowledgement and the port of the server that sent it.
+    pub(super) last: Option<(Moment, u16)>,
     /// Number of interruptions that have ended.
     pub(super) interruptions: u64,
-    /// The length of the last one, ms, and the host that committed afterward.
-    pub(super) last_interruption: Option<(u64, String)>,
+    /// The length of the last one, ms, and the port of the server that committed afterward.
+    pub(super) last_interruption: Option<(u64, u16)>,
     /// Why the last connection attempt failed, if no row has been committed since.
     pub(super) error: Option<String>,
     /// The longest gap between two commits since [`TestWriter::take_longest_gap_ms`].
@@ -66,12 +67,16 @@ pub(super) struct TestWriter {
 }
 
 impl TestWriter {
-    /// Writes to the table `demo` on whichever of these named hosts accepts writes. Certificates are not verified.
-    pub(super) fn start(mut all: Vec<(String, Config)>) -> Result<Self, CliError> {
+    /// Writes to the table `demo` on whichever of these named hosts accepts writes.
+    pub(super) fn start(
+        mut all: Vec<(String, Config)>,
+        verification: Verification,
+        ca: Option<&Path>,
+    ) -> Result<Self, CliError> {
         for (_, config) in &mut all {
             config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         }
-        let tls = client_config(Verification::Anybody, None, None).map_err(|why| refused!("{why}"))?;
+        let tls = client_config(verification, ca, None).map_err(|why| refused!("{why}"))?;
         let hosts = Hosts {
             all,
             tls: MakeRustlsConnect::new(tls),
@@ -115,7 +120,6 @@ impl TestWriter {
                 hosts
                     .find_writable()
                     .await?
-                    .1
                     .simple_query("SELECT n FROM demo")
                     .await,
             )
@@ -126,10 +130,6 @@ impl TestWriter {
             }
             _ => return Err(refused!("could not read the rows back: no primary responded")),
         };
-        let number = |message: &SimpleQueryMessage| match message {
-            SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse().ok(),
-            _ => None,
-        };
         let present: BTreeSet<u64> = messages.iter().filter_map(number).collect();
         let missing = (0..stats.next()).filter(|n| !stats.unconfirmed.contains(n) && !present.contains(n));
         Ok((stats.rows, missing.count() as u64))
@@ -139,8 +139,8 @@ impl TestWriter {
 impl Hosts {
     async fn write_for_ever(self) {
         loop {
-            if let Some((name, client)) = self.find_writable().await {
-                self.write_to(&name, &client).await;
+            if let Some(client) = self.find_writable().await {
+                self.write_to(&client).await;
             }
             self.stats.send_modify(|stats| stats.is_interrupted = true);
             sleep(PACE).await;
@@ -148,9 +148,9 @@ impl Hosts {
     }
 
     /// Connects to the first host that accepts writes. All are tried at once, so that a hanging one delays nothing.
-    async fn find_writable(&self) -> Option<(String, Client)> {
+    async fn find_writable(&self) -> Option<Client> {
         let mut attempts = JoinSet::new();
-        for (name, config) in self.all.iter().cloned() {
+        for (name, config) in self.all.clone() {
             let (tls, stats) = (self.tls.clone(), self.stats.clone());
             attempts.spawn(async move {
                 loop {
@@ -158,7 +158,7 @@ impl Hosts {
                         Ok(Ok((client, connection))) => {
                             // The task ends when the client is dropped.
                             tokio::spawn(connection);
-                            return (name, client);
+                            return client;
                         }
                         Ok(Err(why)) => describe(&why),
                         Err(_) => "no response".to_owned(),
@@ -172,22 +172,30 @@ impl Hosts {
     }
 
     /// Commits rows until a commit fails.
-    async fn write_to(&self, name: &str, client: &Client) {
+    async fn write_to(&self, client: &Client) {
         const TABLE: &str =
             "CREATE TABLE IF NOT EXISTS demo (n bigint PRIMARY KEY, at timestamptz DEFAULT now());";
         let mut prefix = TABLE;
         loop {
             let n = self.stats.latest().next();
-            let sql = format!("{}INSERT INTO demo VALUES ({n})", std::mem::take(&mut prefix));
-            if !matches!(
-                timeout(COMMIT_DEADLINE, client.batch_execute(&sql)).await,
-                Ok(Ok(()))
-            ) {
+            let sql = format!(
+                "{}INSERT INTO demo VALUES ({n}) RETURNING current_setting('port')",
+                std::mem::take(&mut prefix)
+            );
+            let Ok(Ok(messages)) = timeout(COMMIT_DEADLINE, client.simple_query(&sql)).await else {
                 return self.stats.send_modify(|stats| stats.unconfirmed.extend([n]));
-            }
-            self.stats.send_modify(|stats| stats.acknowledge(name));
+            };
+            let port = messages.iter().find_map(number).unwrap_or(0);
+            self.stats.send_modify(|stats| stats.acknowledge(port));
             sleep(PACE).await;
         }
+    }
+}
+
+fn number<T: std::str::FromStr>(message: &SimpleQueryMessage) -> Option<T> {
+    match message {
+        SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse().ok(),
+        _ => None,
     }
 }
 
@@ -197,16 +205,16 @@ impl WriteStats {
         self.rows + self.unconfirmed.len() as u64
     }
 
-    fn acknowledge(&mut self, node: &str) {
+    fn acknowledge(&mut self, port: u16) {
         let gap = self.since_last_ms();
         if (std::mem::take(&mut self.is_interrupted) || gap >= INTERRUPTION_MS) && self.last.is_some() {
             self.interruptions += 1;
-            self.last_interruption = Some((gap, node.to_owned()));
+            self.last_interruption = Some((gap, port));
         }
         self.longest_gap_ms = self.longest_gap_ms.max(gap);
         self.rows += 1;
         self.error = None;
-        self.last = Some((clock::now(), node.to_owned()));
+        self.last = Some((clock::now(), port));
     }
 
     /// Time since the newest acknowledgement, ms.

@@ -78,6 +78,7 @@ pub(crate) fn facts(node: usize) -> Facts {
             proxy: None,
         },
         certificates: Vec::new(),
+        authority: None,
     }
 }
 

@@ -13,6 +13,7 @@ extern crate self as matriarch_core;
 pub mod backoff;
 pub mod cluster;
 pub mod config;
+pub mod connect;
 pub mod decide;
 #[cfg(test)]
 #[allow(dead_code, reason = "the main crate uses the rest")]

@@ -8,7 +8,7 @@
 //! 5. The loops: leader, reporter, node. systemd is notified when the REST API is open; forming a group may take as
 //!    long as the other nodes need.
 //!
-//! On shutdown the node loop ends first, because it stops PostgreSQL and lets the leader know. Then Raft leadership is
+//! On shutdown the proxies' virtual IP is handed over first. Then the node loop ends, which stops PostgreSQL and lets the leader know. Then Raft leadership is
 //! transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
@@ -28,12 +28,11 @@ use crate::node::lateness::Lateness;
 use crate::node::ledger::{self, Ledger, LedgerError};
 use crate::node::machine::Replica;
 use crate::node::reporter::Reporter;
-use crate::node::vip_lease::VipLease;
-use crate::node::{Driver, LoopExit, NodeError, NodeParts, PostgresOps, failsafe};
+use crate::node::{Driver, LoopExit, NodeError, NodeParts, PostgresOps, failsafe, stuck_sessions};
 use crate::notify;
 use crate::proxy_control::ProxySupervisor;
 use crate::renewal::Renewal;
-use crate::vip;
+use crate::vip::{self, VipLease};
 use matriarch_base::clock;
 use matriarch_base::sys;
 use matriarch_core::cluster::{Facts, MemberHosts, Report, Settings, State};
@@ -49,7 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use systemd::throttle_restart;
@@ -61,6 +60,9 @@ const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
 const GUARD_SILENCE: Duration = Duration::from_millis(800);
 /// Time that the proxy gets to end its sessions and exit.
 const PROXY_DEADLINE: Duration = Duration::from_secs(8);
+
+/// Lists of the virtual IP's clients that can wait to be recorded.
+const VIP_LISTS: usize = 16;
 
 /// Why the daemon did not start, or ended by itself: one sentence each.
 #[derive(Debug, thiserror::Error)]
@@ -435,11 +437,13 @@ async fn live(
     let (lives, proxy_lives) = watch::channel(false);
     let (hold, hold_rx) = watch::channel(vip::Hold::default());
     let vip_lease = Arc::new(VipLease::default());
+    let (vip_clients, received) = mpsc::channel(VIP_LISTS);
     let peer_service = Arc::new(PeerService::new(
         member_reports.clone(),
         state_rx.clone(),
         settings_rx.clone(),
         poke.clone(),
+        vip_clients,
     ));
     // Data that once belonged to a group never forms another one, even if the Raft directory is empty.
     let may_form = ops.as_ref().is_none_or(|ops| !ops.postgres.data().has_marker());
@@ -505,13 +509,46 @@ async fn live(
     let address = config.vip.clone().map(|vip| {
         let role = vip.role;
         let held_lease = held_lease.clone();
+        let changes = vip_lease.changes();
         let vip_lease = vip_lease.clone();
         let until = move || match role {
             vip::VipRole::Primary => held_lease.observe().until,
             vip::VipRole::Proxy => vip_lease.until(),
         };
-        tokio::spawn(vip::keep(vip, until, facts.subscribe(), is_shut.clone(), hold))
+        tokio::spawn(vip::keep(
+            vip,
+            (until, changes),
+            facts.subscribe(),
+            is_shut.clone(),
+            hold,
+        ))
     });
+    let (other_holder, other_holder_rx) = watch::channel(());
+    let (leaving, leaving_rx) = watch::channel(None);
+    let clients = config.vip.as_ref().map(|vip| vip::Clients {
+        address: vip.address,
+        me: config.name.clone(),
+        group: group.clone(),
+        state: state_rx.clone(),
+        hold: hold_rx.clone(),
+        received,
+        other_holder,
+    });
+    let at_proxy = config.vip.as_ref().filter(|vip| vip.role == vip::VipRole::Proxy);
+    let mut handover = at_proxy.map(|vip| vip::Handover {
+        address: vip.address,
+        lease: vip_lease.clone(),
+        hold: hold_rx.clone(),
+        facts: facts.subscribe(),
+        group: group.clone(),
+        urgent: urgent.clone(),
+        leaving,
+        other_holder: other_holder_rx,
+    });
+    let stuck = ops
+        .as_ref()
+        .zip(section)
+        .map(|(ops, section)| stuck_sessions::reset_after_fence(section.listen.clone(), ops.guard.watch()));
     let (notify_tasks, pgbouncer) = notify::start(
         &config.notify,
         &config.raft.data_dir,
@@ -539,6 +576,7 @@ async fn live(
         gate,
         tally,
         lives,
+        leaving: leaving_rx,
         stop: proxy_ends,
     };
     let keeper = tokio::spawn(keeper.run());
@@ -598,10 +636,26 @@ async fn live(
         tokio::spawn(conflicts),
     ];
     tasks.extend(charge.map(|charge| tokio::spawn(charge.run())));
-    let (stop, stopped) = oneshot::channel();
-    let signals = tokio::spawn(await_signals(stop, renewal)?);
+    tasks.extend(clients.map(|clients| tokio::spawn(clients.run())));
+    tasks.extend(stuck.map(tokio::spawn));
+    let (signaled, is_signaled) = oneshot::channel();
+    let signals = tokio::spawn(await_signals(signaled, renewal)?);
     systemd::ready();
-    let outcome = node.spawn(driver.run(stopped)).await;
+    let (stop, stopped) = oneshot::channel();
+    let mut running = node.spawn(driver.run(stopped));
+    let outcome = tokio::select! {
+        outcome = &mut running => outcome,
+        _ = is_signaled => {
+            if let Some(handover) = &mut handover {
+                handover.leave_if_replaceable().await;
+            }
+            let _ = stop.send(());
+            running.await
+        }
+    };
+    if let Some(mut handover) = handover {
+        handover.leave().await;
+    }
     let restarts = group.wants_restart() || matches!(outcome, Ok(Ok(LoopExit::Restart)));
     if !restarts {
         systemd::stopping();
@@ -614,7 +668,6 @@ async fn live(
         }
     };
     let paused = state_rx.latest().pause.is_on();
-    // Concurrently: the virtual IP stays until the proxy has closed its connections.
     let _ = tokio::join!(
         tokio::time::timeout(CLOSE_DEADLINE, closing),
         dismiss(keeper, end_proxy, paused)

@@ -7,7 +7,7 @@ use super::requests::ClusterRequests;
 use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{
-    ClusterRequest, Epoch, EpochClaim, Gate, MemberName, Moment, PeerMessage, PeerReply, Report,
+    ClientList, ClusterRequest, Epoch, EpochClaim, Gate, MemberName, Moment, PeerMessage, PeerReply, Report,
     ReportResponse, Settings, State, VipStatus,
 };
 use matriarch_core::config;
@@ -16,7 +16,7 @@ use matriarch_watch::Latest;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 /// The longest heartbeat interval for which a renewal waits, ms. The primary takes a slower response for a lost packet, and another voter
 /// would then take the leadership. Heartbeats are less frequent without real-time priority, for example.
@@ -30,15 +30,17 @@ pub struct PeerService {
     group: OnceLock<(Group, ClusterRequests, ForwardedRequests)>,
     poke: watch::Sender<u64>,
     gate: watch::Sender<Option<Gate>>,
+    vip_clients: mpsc::Sender<(MemberName, ClientList)>,
 }
 
 impl PeerService {
-    /// `poke` is incremented when the leader requests a report.
+    /// `poke` is incremented when the leader requests a report, and `vip_clients` gets the lists of the virtual IP's holders.
     pub fn new(
         reports: Arc<MemberReports>,
         state: watch::Receiver<Arc<State>>,
         settings: watch::Receiver<Arc<Settings>>,
         poke: watch::Sender<u64>,
+        vip_clients: mpsc::Sender<(MemberName, ClientList)>,
     ) -> Self {
         Self {
             reports,
@@ -47,6 +49,7 @@ impl PeerService {
             group: OnceLock::new(),
             poke,
             gate: watch::Sender::default(),
+            vip_clients,
         }
     }
 
@@ -131,7 +134,7 @@ impl PeerService {
             let now = clock::now();
             grant = asks.and_then(|epoch| self.reports.grant(&member, epoch, &state, now));
             if could_bear {
-                vip_ms = self.reports.grant_address(&member, &state, now);
+                vip_ms = self.reports.grant_address(&member, group.id(), &state, now);
             }
         }
         let revision = self.state.latest().revision;
@@ -238,6 +241,12 @@ impl Inbox for PeerService {
                     }
                     None => PeerReply::NotLeader,
                 },
+                Ok(PeerMessage::VipClients(list)) => {
+                    match self.vip_clients.try_send((from.name.as_str().into(), list)) {
+                        Ok(()) => PeerReply::Received,
+                        Err(_) => PeerReply::NotLeader,
+                    }
+                }
                 Ok(PeerMessage::ReportAge(member)) => {
                     PeerReply::ReportAge(self.reports.silence_ms(&member, clock::now()))
                 }

@@ -15,19 +15,18 @@ use super::operations::{self, Successors};
 use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
 use super::requests;
-use super::vip_lease::VipLease;
 use super::{disk, last_seen, probe, reachability, self_tests};
 use crate::certificates::Certificates;
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
 use crate::notify::PgbouncerStates;
 use crate::renewal::Renewal;
-use crate::vip::Hold;
+use crate::vip::{Hold, VipLease};
 use matriarch_base::clock;
 use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
-    self, Code, Condition, Facts, Failure, Moment, Monitoring, NodeRequest, PostgresState, ProxyStatus,
-    Report, Settings, State, VipStatus,
+    self, ClientAccess, Code, Condition, Facts, Failure, Moment, Monitoring, NodeRequest, PostgresState,
+    ProxyStatus, Report, Settings, State, VipStatus,
 };
 use matriarch_core::config::{Config, Effective, VipRole};
 use matriarch_core::decide::remote::RemoteServer;
@@ -455,6 +454,15 @@ impl Driver {
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             write_pause: self.gap.measured,
             measurements: None,
+            access: ops.map(|_| ClientAccess {
+                read_only_port: parts.config.read_only_port(),
+                pooled_port: parts
+                    .config
+                    .notify
+                    .generated_pgbouncer()
+                    .map(|pgbouncer| pgbouncer.port),
+                tls: parts.certificates.latest().client_tls,
+            }),
             proxy_reaches_primary: parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
             pgbouncer: parts.pgbouncer.latest().summary(),
             repository: repositories.next(),

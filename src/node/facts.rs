@@ -81,6 +81,7 @@ pub(super) fn facts(
             proxy: extra.proxy.clone(),
         },
         certificates: extra.certificates.all.clone(),
+        authority: extra.certificates.authority.clone(),
     };
     facts.vitals.gap_ms = gap.observe(&facts, observed.now);
     facts

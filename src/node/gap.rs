@@ -1,7 +1,10 @@
-//! Measures how long the cluster had no primary before this node served: from the former primary's last sign of life to
-//! the opening of the gate here.
+//! Measures how long clients could not write before this node served: from when the former primary last served them, until the gate is open
+//! here and the virtual IP, if there is one, has a holder.
 
-use matriarch_core::cluster::{Epoch, Facts, Moment, Report, Test, TestProblem};
+use matriarch_core::cluster::{AgedReport, Epoch, Facts, Moment, Report, Test, TestProblem};
+
+/// The report of a member that has the virtual IP counts for this long, ms. That of a lost one is older when the next primary serves.
+const HOLDER_MS: u64 = 1_000;
 
 /// Records which node serves when. Both ends are measured on this node's clock, so no clocks are compared. The beginning
 /// is known to within one report of the former primary, so a gap is never understated by more than `report_interval`.
@@ -21,12 +24,20 @@ impl Gap {
             if let Some((before, at, hung_ms)) = self.served
                 && before < mine
             {
+                has_address(facts).then_some(())?;
                 self.measured = Some((mine, now.since(at) + hung_ms));
                 log_change(facts, mine, now.since(at) + hung_ms);
             }
-            self.served = Some((mine, now, hung_ms(&facts.report)));
+            self.served = Some((mine, now, hung_ms(&facts.report, 0, facts)));
         } else {
-            self.served = self.served.max(served_by_others(facts));
+            // The standbys stop testing a primary that is being fenced, although it may still report an open gate.
+            let is_fenced = |epoch| {
+                self.served
+                    .is_some_and(|(known, ..)| known == epoch && epoch < facts.state.epoch)
+            };
+            self.served = self
+                .served
+                .max(served_by_others(facts).filter(|(epoch, ..)| !is_fenced(*epoch)));
         }
         let (holder, epoch) = facts.state.primacy.held()?;
         let (measured, gap_ms) = self.measured?;
@@ -47,17 +58,43 @@ fn log_change(facts: &Facts, epoch: Epoch, pause_ms: u64) -> Option<()> {
     Some(())
 }
 
-/// For how long a primary has been unable to commit, although its gate may be open.
-fn hung_ms(report: &Report) -> u64 {
-    let still_commits = report.self_tests.still_commits;
-    let blocks =
-        |problem: &&TestProblem| matches!(problem.test, Test::Query | Test::DataDisk) && !still_commits;
-    report
-        .problems()
-        .filter(blocks)
-        .map(|problem| problem.failed_ms)
-        .max()
-        .unwrap_or(0)
+/// Whether the virtual IP is on a running member, or there is none.
+fn has_address(facts: &Facts) -> bool {
+    let recent = facts.members.iter().filter(|aged| aged.age_ms < HOLDER_MS);
+    let mut addresses = recent.filter_map(|aged| aged.report.monitoring.vip).peekable();
+    addresses.peek().is_none() || addresses.any(|(_, is_here)| is_here)
+}
+
+/// For how long a primary has failed a self-test without which clients cannot commit, although its gate may be open, at the time of its
+/// report.
+fn hung_ms(primary: &Report, age_ms: u64, facts: &Facts) -> u64 {
+    let blocks = |problem: &&TestProblem| match problem.test {
+        Test::Query | Test::DataDisk => !primary.self_tests.still_commits,
+        Test::Login => true,
+        Test::ClientLink => primary.monitoring.vip.is_some_and(|(_, is_here)| is_here),
+        Test::RaftDisk | Test::ReplicationLink | Test::Other => false,
+    };
+    let own = primary.problems().filter(blocks).map(|problem| problem.failed_ms);
+    // Commits wait while none of its synchronous standbys reaches it.
+    let cut_off_ms = |standby: &AgedReport| {
+        let is_its_link = |it: &&TestProblem| {
+            it.test == Test::ReplicationLink && it.peer.as_ref() == Some(primary.member())
+        };
+        let problem = standby.report.problems().find(is_its_link);
+        problem.map_or(0, |problem| {
+            (problem.failed_ms + standby.age_ms).saturating_sub(age_ms)
+        })
+    };
+    let is_synchronous = |aged: &&AgedReport| {
+        facts
+            .state
+            .sync
+            .quorums
+            .iter()
+            .any(|quorum| quorum.members.contains_key(aged.report.member()))
+    };
+    let standbys = facts.members.iter().filter(is_synchronous);
+    own.chain(standbys.map(cut_off_ms).min()).max().unwrap_or(0)
 }
 
 /// The newest epoch that another node reports to serve, and when it did.
@@ -68,7 +105,7 @@ fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment, u64)> {
         .filter(|aged| *aged.report.member() != facts.me);
     let serving = others.filter_map(|aged| {
         let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
-        Some((aged.report.gate()?, at, hung_ms(&aged.report)))
+        Some((aged.report.gate()?, at, hung_ms(&aged.report, aged.age_ms, facts)))
     });
     serving.max()
 }
@@ -77,7 +114,7 @@ fn served_by_others(facts: &Facts) -> Option<(Epoch, Moment, u64)> {
 mod tests {
     use super::*;
     use crate::api::fixtures::{NOW, facts};
-    use matriarch_core::cluster::{LeaseStatus, Origin, Primacy, Timeline};
+    use matriarch_core::cluster::{Incarnation, LeaseStatus, Origin, Primacy, Quorum, Timeline};
     use std::sync::Arc;
 
     /// node1 sees node0 serve epoch 1 until 150 ms before `NOW`, then serves epoch 2 itself.
@@ -109,22 +146,72 @@ mod tests {
         assert_eq!(gap.observe(&facts(1), later), None);
     }
 
-    #[test]
-    fn the_gap_includes_the_time_for_which_the_old_primary_hung() {
-        let mut hanging = facts(1);
+    /// The gap if these members had failed a test for 10 s when the last reports arrived.
+    fn after_failure(test: Test, members: &[usize], edit: impl Fn(&mut [AgedReport])) -> Option<u64> {
+        let mut before = facts(1);
         let problem = TestProblem {
-            test: Test::DataDisk,
-            peer: None,
+            test,
+            peer: Some("node0".into()),
             detail: String::new(),
             for_ms: 10_000,
             failed_ms: 10_000,
             is_error: false,
         };
-        let members = Arc::make_mut(&mut hanging.members);
-        members[0].report.self_tests.problems.push(problem);
+        let quorum = Quorum {
+            primary: "node0".into(),
+            copy: None,
+            members: ["node1", "node2"]
+                .map(|name| (name.into(), Incarnation::default()))
+                .into(),
+            count: 1,
+        };
+        Arc::make_mut(&mut before.state).sync.quorums = vec![quorum];
+        let reports = Arc::make_mut(&mut before.members);
+        for member in members {
+            reports[*member].report.self_tests.problems.push(problem.clone());
+        }
+        edit(reports);
         let mut gap = Gap::default();
-        gap.observe(&hanging, NOW);
-        assert_eq!(gap.observe(&taken_over(NOW), NOW), Some(10_150));
+        gap.observe(&before, NOW);
+        gap.observe(&taken_over(NOW), NOW)
+    }
+
+    #[test]
+    fn the_gap_includes_the_time_for_which_clients_could_not_use_the_old_primary() {
+        let with_vip =
+            |all: &mut [AgedReport]| all[0].report.monitoring.vip = Some(([10, 0, 0, 9].into(), true));
+        assert_eq!(after_failure(Test::DataDisk, &[0], |_| ()), Some(10_150));
+        assert_eq!(after_failure(Test::Login, &[0], |_| ()), Some(10_150));
+        assert_eq!(after_failure(Test::ClientLink, &[0], with_vip), Some(10_150));
+        assert_eq!(after_failure(Test::ClientLink, &[0], |_| ()), Some(150));
+        assert_eq!(
+            after_failure(Test::ReplicationLink, &[1, 2], |_| ()),
+            Some(10_150)
+        );
+        assert_eq!(after_failure(Test::ReplicationLink, &[1], |_| ()), Some(150));
+        let has_died = |all: &mut [AgedReport]| all[0].age_ms += 10_000;
+        assert_eq!(
+            after_failure(Test::ReplicationLink, &[1, 2], has_died),
+            Some(10_150),
+            "the same time is counted twice"
+        );
+    }
+
+    #[test]
+    fn the_gap_lasts_until_the_virtual_ip_has_left_the_lost_machine() {
+        let mut gap = Gap::default();
+        gap.observe(&facts(1), NOW);
+        let mut observe = |at: Moment, holder: usize| {
+            let mut facts = taken_over(at);
+            let members = Arc::make_mut(&mut facts.members);
+            members[0].age_ms = 2_300;
+            for (member, aged) in members.iter_mut().enumerate() {
+                aged.report.monitoring.vip = Some(([10, 0, 0, 9].into(), member == holder));
+            }
+            gap.observe(&facts, at)
+        };
+        assert_eq!(observe(NOW.plus(2_000), 0), None);
+        assert_eq!(observe(NOW.plus(2_500), 2), Some(2_650));
     }
 
     #[test]

@@ -45,7 +45,7 @@ mod scripts;
 mod self_tests;
 mod settings_filter;
 mod start_error;
-pub mod vip_lease;
+pub mod stuck_sessions;
 mod volumes;
 
 pub use driver::{Driver, LoopExit, NodeError, NodeParts};

@@ -3,12 +3,12 @@
 
 use super::held_lease::HeldLease;
 use super::lateness::Lateness;
-use super::vip_lease::VipLease;
 use crate::leader::PeerService;
+use crate::vip::VipLease;
 use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{
-    Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings,
+    Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings, VipStatus,
 };
 use matriarch_core::decide::lease::STOP_MARGIN_MS;
 use matriarch_core::node::LeaderAnswer;
@@ -138,6 +138,10 @@ impl Reporter {
         report.sent_wall_ms = Some(clock::wall_ms());
         report.late_ms = self.lateness.ms(now);
         report.late_responses = self.lateness.late_responses();
+        // The node loop may have ended.
+        if self.vip_lease.is_withdrawn() {
+            report.vip_status = VipStatus::No;
+        }
         let position = report.postgres.as_ref().and_then(|postgres| postgres.location);
         self.held_lease.note_position(position);
         if own {

@@ -323,6 +323,8 @@ impl Handshake {
             withheld: false,
             move_error: None,
             fixed: None,
+            began: clock::now(),
+            is_leaving: false,
         };
         relay.begin(connection.answer, self.client.inbox).ok()?;
         Some(relay)

@@ -100,7 +100,11 @@ impl ControlLoop {
         self.proxy.note_daemon_message();
         match request {
             Request::Options(options) => {
+                let is_leaving = options.leaving.is_some();
                 self.proxy.options.send_replace(Arc::new(*options));
+                if is_leaving {
+                    tokio::spawn(self.proxy.clone().leave());
+                }
                 self.reload().await;
                 self.open().await;
             }

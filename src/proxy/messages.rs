@@ -58,6 +58,9 @@ pub struct ProxyOptions {
     /// What the members report about their servers.
     #[serde(default)]
     pub servers: Vec<ServerInfo>,
+    /// An address that is about to leave this machine. Its sessions are ended between two transactions.
+    #[serde(default)]
+    pub leaving: Option<std::net::IpAddr>,
 }
 
 /// What the proxy needs to evaluate a server's pg_hba.conf, and cannot ask that server.

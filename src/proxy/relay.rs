@@ -18,6 +18,8 @@ use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
 use super::superuser;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use matriarch_core::config::MoveSessions;
 use matriarch_watch::Latest;
 use std::cell::RefCell;
@@ -39,6 +41,9 @@ const STARTUP_BUFFER: usize = 2 << 10;
 /// After so many retransmissions, which take 13 s on a local network, a server counts as unreachable. The kernel would try for 15 minutes.
 /// `TCP_USER_TIMEOUT` is not used, because it also ends a session whose server does not read while it waits for a lock.
 const LOST_PACKETS: u8 = 6;
+
+/// While its address is leaving, a session is not ended before this age, ms. A client that connects for each query gets its result.
+const NEW_SESSION_MS: u64 = 100;
 
 thread_local! {
     pub(super) static SHARED: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER].into_boxed_slice());
@@ -83,6 +88,10 @@ pub(crate) struct Relay {
     pub(crate) move_error: Option<MoveError>,
     /// Why the session cannot be moved, if its examination has shown that since the gate was shut.
     pub(crate) fixed: Option<Fixed>,
+    /// When the login ended.
+    pub(crate) began: Moment,
+    /// Its address is leaving this machine, so it ends as soon as it is idle.
+    pub(crate) is_leaving: bool,
 }
 
 impl Future for Relay {
@@ -106,6 +115,11 @@ impl Future for Relay {
             }
             match (down, relay.forward_to_server(context)) {
                 (_, Poll::Ready(Err(end))) => return Poll::Ready(end),
+                (Poll::Pending, Poll::Pending)
+                    if relay.is_leaving && relay.is_quiet() && relay.tracker.is_idle() =>
+                {
+                    return Poll::Ready(End::Stopping);
+                }
                 (Poll::Pending, Poll::Pending) => {
                     let is_drained = relay.is_drained();
                     let signal = &relay.registration.signal;
@@ -163,6 +177,10 @@ impl Relay {
         if self.has_terminated() && self.server.is_deposed(&self.proxy) {
             return Some(End::Closed);
         }
+        self.is_leaving = self.proxy.options.latest().leaving.is_some_and(|address| {
+            self.client.stream.local_address() == Some(address)
+                && clock::now().since(self.began) >= NEW_SESSION_MS
+        });
         let stopping = self.proxy.stopping.latest();
         match self.suspension {
             Some(Suspension::Move(..)) => return stopping.map(|_| End::Stopping),
@@ -201,6 +219,11 @@ impl Relay {
             Some(false) if idle && self.to_client.is_empty() => Some(End::Stopping),
             _ => None,
         }
+    }
+
+    /// Whether the client has all responses that have arrived.
+    fn is_quiet(&self) -> bool {
+        self.to_client.is_empty() && self.client.stream.is_flushed() && self.suspension.is_none()
     }
 
     /// Whether the client has sent Terminate or closed its sending side.
@@ -262,9 +285,11 @@ impl Relay {
             self.fixed = None;
             return false;
         };
-        let is_quiet =
-            self.to_client.is_empty() && self.client.stream.is_flushed() && self.suspension.is_none();
-        let Some(session) = self.movable().ok().filter(|_| is_quiet && !self.has_terminated()) else {
+        let Some(session) = self
+            .movable()
+            .ok()
+            .filter(|_| self.is_quiet() && !self.has_terminated())
+        else {
             return false;
         };
         let (has_request, demand) = watch::channel(!self.inbox.is_empty());

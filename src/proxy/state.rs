@@ -403,6 +403,14 @@ impl ProxyState {
         self.notify(|_| true);
     }
 
+    /// Lets the sessions notice that their address is leaving, again and again while new ones are spared.
+    pub(crate) async fn leave(self: Arc<Self>) {
+        for _ in 0..8 {
+            self.notify(|_| true);
+            tokio::time::sleep(std::time::Duration::from_millis(40)).await;
+        }
+    }
+
     /// Lets the sessions that have waited for their server for several calls check whether an answer can still arrive.
     pub(crate) fn tick(&self) {
         const TICKS: u8 = 3;

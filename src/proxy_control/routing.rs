@@ -25,6 +25,8 @@ pub(super) struct Local {
     pub(super) shown: Option<(PathBuf, PathBuf)>,
     /// The user id that root switches to for reading them.
     pub(super) owner: Option<u32>,
+    /// See [`ProxyOptions::leaving`].
+    pub(super) leaving: Option<std::net::IpAddr>,
 }
 
 /// Computes the proxy's options from its section of the node file.
@@ -61,7 +63,7 @@ pub(super) fn options(
     });
     // Unless the section names a CA, servers are verified with that of the node's own connections to them.
     let is_unset = section.sslrootcert.is_none();
-    let inherited = postgres.filter(|_| is_unset).and_then(server_ca);
+    let inherited = postgres.filter(|_| is_unset).and_then(PostgresConfig::server_ca);
     ProxyOptions {
         rw: section.rw.clone(),
         ro: section.ro.clone(),
@@ -86,12 +88,23 @@ pub(super) fn options(
             .map(|(ca, _)| ca)
             .or_else(|| section.sslrootcert.clone()),
         move_sessions: section.move_sessions,
+        leaving: local.leaving,
     }
 }
 
 /// The certificate that the proxy presents if these are the server's certificate and key.
 pub(crate) fn certificate(section: &Proxy, shown: Option<(PathBuf, PathBuf)>) -> Option<Certificate> {
-    options(section, None, &Local { shown, owner: None }, None, &[]).certificate
+    options(
+        section,
+        None,
+        &Local {
+            shown,
+            ..Local::default()
+        },
+        None,
+        &[],
+    )
+    .certificate
 }
 
 /// Whether a clone of this member has TLS without a setting in its node file.
@@ -139,20 +152,6 @@ fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
         })
     };
     facts.state.members.iter().filter_map(describe).collect()
-}
-
-/// The CA that `postgresql.authentication` names for the servers' certificates, and whether a login there checks their names.
-fn server_ca(postgres: &PostgresConfig) -> Option<(PathBuf, bool)> {
-    let logins = [
-        &postgres.auth.superuser,
-        &postgres.auth.replication,
-        &postgres.auth.rewind,
-    ];
-    let ca = logins.iter().find_map(|login| login.options.get("sslrootcert"))?;
-    let checks_name = logins
-        .iter()
-        .any(|login| login.sslmode.as_deref() == Some("verify-full"));
-    Some((ca.into(), checks_name))
 }
 
 /// The lease of the current primary.

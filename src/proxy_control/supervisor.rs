@@ -58,6 +58,8 @@ pub struct ProxySupervisor {
     pub lives: watch::Sender<bool>,
     /// Receives the process ID of the connected proxy.
     pub pid: watch::Sender<Option<i32>>,
+    /// The virtual IP, while it is handed over.
+    pub leaving: watch::Receiver<Option<std::net::IpAddr>>,
     /// Whether the daemon is stopping, and the proxy with it.
     pub stop: watch::Receiver<bool>,
 }
@@ -174,6 +176,7 @@ impl ProxySupervisor {
                 gate,
                 config,
                 certificates,
+                leaving,
                 stop,
                 lives,
                 tally: tally_to,
@@ -186,6 +189,7 @@ impl ProxySupervisor {
                 Ok(()) = gate.changed() => {}
                 Ok(()) = config.changed() => {}
                 Ok(()) = certificates.changed() => {}
+                Ok(()) = leaving.changed() => {}
                 Ok(()) = stop.changed() => {}
                 () = tokio::time::sleep(silence) => {
                     (sent.last_contact, sent.silences) = (clock::now(), sent.silences + 1);
@@ -230,6 +234,7 @@ impl ProxySupervisor {
         let local = Local {
             shown: certificates.shown_or_configured(&config, settings, sent.has_seen_tls),
             owner: self.postgres.as_ref().and_then(Postgres::owner_uid),
+            leaving: self.leaving.latest_and_update(),
         };
         let options = routing::options(
             section,

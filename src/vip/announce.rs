@@ -2,6 +2,7 @@
 
 use super::Vip;
 use super::link::Link;
+use crate::tcp::segments::checksum;
 use matriarch_base::sys;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,6 +11,7 @@ const BROADCAST: [u8; 6] = [0xff; 6];
 /// The all-nodes multicast address as an Ethernet address (RFC 2464 section 7).
 const ALL_NODES_HARDWARE: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ICMPV6: u8 = 58;
 /// The discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
 
@@ -64,7 +66,7 @@ pub fn unsolicited_advertisement(hardware: [u8; 6], address: Ipv6Addr) -> Vec<u8
     // Target link-layer address, one unit of eight bytes.
     message.extend_from_slice(&[2, 1]);
     message.extend_from_slice(&hardware);
-    let sum = checksum(address, ALL_NODES, &message);
+    let sum = checksum(address.into(), ALL_NODES.into(), ICMPV6, &message);
     if let Some(field) = message.get_mut(2..4) {
         field.copy_from_slice(&sum.to_be_bytes());
     }
@@ -76,32 +78,11 @@ pub fn unsolicited_advertisement(hardware: [u8; 6], address: Ipv6Addr) -> Vec<u8
     // Version 6, the length, ICMPv6, hop limit 255: a smaller one would be ignored.
     frame.extend_from_slice(&[0x60, 0, 0, 0]);
     frame.extend_from_slice(&length.to_be_bytes());
-    frame.extend_from_slice(&[58, 255]);
+    frame.extend_from_slice(&[ICMPV6, 255]);
     frame.extend_from_slice(&address.octets());
     frame.extend_from_slice(&ALL_NODES.octets());
     frame.extend_from_slice(&message);
     frame
-}
-
-/// The checksum of an ICMPv6 message (RFC 4443 section 2.3).
-fn checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
-    let length = u32::try_from(message.len()).unwrap_or_default();
-    let mut bytes = Vec::with_capacity(message.len().saturating_add(40));
-    bytes.extend_from_slice(&from.octets());
-    bytes.extend_from_slice(&to.octets());
-    bytes.extend_from_slice(&length.to_be_bytes());
-    bytes.extend_from_slice(&[0, 0, 0, 58]);
-    bytes.extend_from_slice(message);
-    let mut sum: u32 = bytes
-        .chunks(2)
-        .map(|pair| {
-            u32::from(pair.first().copied().unwrap_or(0)) << 8 | u32::from(pair.get(1).copied().unwrap_or(0))
-        })
-        .sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).unwrap_or_default()
 }
 
 /// Sends a datagram from the address to an unused neighbour address. The kernel broadcasts an ARP request for it, and everyone
@@ -146,7 +127,10 @@ mod tests {
         let frame = unsolicited_advertisement(HARDWARE, address);
         assert_eq!(frame.len(), 86);
         // Over a message that contains its checksum the sum is zero.
-        assert_eq!(checksum(address, ALL_NODES, &frame[54..]), 0);
+        assert_eq!(
+            checksum(address.into(), ALL_NODES.into(), ICMPV6, &frame[54..]),
+            0
+        );
     }
 
     #[test]

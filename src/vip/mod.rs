@@ -3,7 +3,7 @@
 //! ```text
 //!   Facts (watch) --> keep: should this node have it? --> link      the kernel's address list (netlink)
 //!                                                     --> announce  gratuitous ARP, unsolicited neighbour advertisement
-//!                                                     --> connections  the TCP connections that use the address
+//!                                                     --> clients   who is connected, for the next holder
 //! ```
 //!
 //! The primary gets the address when its gate opens, and keeps it at most until fencing begins. The kernel's
@@ -19,14 +19,12 @@
 //! messenger that the guard starts once PostgreSQL has ended (`matriarch fence-notice`) removes the address first. If that fails
 //! too, the kernel removes it when its lifetime ends, `GRACE_MS` after the lease. In a pause, neither of them ends.
 //!
-//! In a synchronous mode the next primary does not wait for the lease to end. A primary that is cut off from the other nodes but
-//! not from its clients then keeps the address until its lease ends, and clients near it get stale reads until then.
-//!
 //! **At a proxy** (`role: proxy`). Any node whose built-in proxy is alive may have the address, and the Raft leader chooses it:
 //! it grants the address to one node for a `ttl`. It moves it when that node gives it up, because its proxy has died, or when
 //! nothing was received from the node for the `ttl` (`decide::vip`). A daemon that hangs or is killed cannot remove the address here
 //! either, and its PostgreSQL does not necessarily end with it. So the address has a lifetime, after which the kernel removes it.
-//! Two proxies would still lead to the same primary; two holders only confuse the neighbours.
+//! Two proxies would still lead to the same primary; two holders only confuse the neighbours. A daemon that stops passes the
+//! address on first (`handover`).
 //!
 //! Privileges: CAP_NET_ADMIN is enough. With CAP_NET_RAW the address is announced by a gratuitous ARP packet (RFC 5227 section 3)
 //! or an unsolicited neighbour advertisement (RFC 4861 section 7.2.6). Without it the kernel is made to send an ARP request from
@@ -34,16 +32,23 @@
 //! after the old holder has not answered for some seconds.
 
 mod announce;
-mod connections;
+mod clients;
+mod handover;
+mod lease;
 mod link;
 
+pub use clients::Clients;
+pub use handover::Handover;
+pub use lease::VipLease;
 pub use link::interface_name;
 
 use crate::log::WarnOnce;
+use crate::tcp::connections;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Facts, Moment, Origin, PostgresState, Role};
 use matriarch_core::decide::lease::{STOP_MARGIN_MS, is_endless};
 use matriarch_watch::Awaited;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -63,8 +68,6 @@ const GRACE_MS: u64 = 10_000;
 /// for ever: a neighbor may have learned the address from a former holder that could not remove it in time.
 const ANNOUNCE_AFTER_MS: [u64; 4] = [0, 100, 900, 4_000];
 
-/// How long the proxy has to close its connections when the daemon stops, in milliseconds.
-const STOP_LINGER_MS: u64 = 1_000;
 /// How often connections are reset that were accepted just before the address was removed, and the pause before each round.
 const RESET_ROUNDS: usize = 10;
 const RESET_PAUSE: Duration = Duration::from_millis(10);
@@ -147,7 +150,7 @@ fn is_undecided(role: VipRole, facts: Option<&Facts>, started_at: Moment, now: M
 /// copy in the facts would seem to run out while the node loop is late, and all connections would be reset for nothing.
 pub async fn keep(
     vip: Vip,
-    lease_until: impl Fn() -> Moment + Send,
+    (lease_until, mut lease_changes): (impl Fn() -> Moment + Send, watch::Receiver<()>),
     mut facts: watch::Receiver<Option<Arc<Facts>>>,
     mut stopped: watch::Receiver<bool>,
     hold: watch::Sender<Hold>,
@@ -156,7 +159,6 @@ pub async fn keep(
     let mut manager = VipManager::new(vip);
     hold.send_replace(manager.detect().await);
     let started_at = clock::now();
-    let mut stopped_at = None;
     loop {
         let now = clock::now();
         let until = lease_until();
@@ -165,20 +167,12 @@ pub async fn keep(
         let mut wanted = known
             .as_deref()
             .and_then(|facts| validity_ms(role, facts, until, now));
-        let lingering = match role {
-            // A node without a daemon does not renew its grant, so another node gets the address soon.
-            VipRole::Proxy if stop => {
-                let is_early = now.since(*stopped_at.get_or_insert(now)) < STOP_LINGER_MS;
-                wanted.take().filter(|_| is_early)
-            }
-            VipRole::Primary if !stop && wanted.is_none() => {
-                let may_linger = known
-                    .as_deref()
-                    .is_some_and(|facts| may_linger(facts, until, now));
-                may_linger.then(|| lifetime_ms(until, now))
-            }
-            _ => None,
-        };
+        let lingering = known
+            .as_deref()
+            .filter(|facts| {
+                role == VipRole::Primary && !stop && wanted.is_none() && may_linger(facts, until, now)
+            })
+            .map(|_| lifetime_ms(until, now));
         let lingers = lingering.is_some() && manager.has_connections().await;
         if lingers {
             wanted = lingering;
@@ -191,13 +185,14 @@ pub async fn keep(
             manager.apply(wanted, now).await;
             hold.send_if_modified(|known| std::mem::replace(known, manager.hold()) != manager.hold());
         }
-        if stop && !lingers {
+        if stop {
             return;
         }
         // If the channel is closed, the daemon is about to end; its last facts are valid until the lease ends.
         // Timing out is the normal case.
         tokio::select! {
             Ok(()) = facts.changed() => {}
+            Ok(()) = lease_changes.changed() => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             gone = stopped.changed() => if gone.is_err() { return },
         }
@@ -217,7 +212,7 @@ async fn release(link: &Link, vip: &Vip) -> Result<bool, LinkError> {
     let was_there = link.has(vip).await?;
     let mut reset = Ok(());
     for round in 0..RESET_ROUNDS {
-        let open = match connections::list(vip.address).await {
+        let open = match connections::at_address(vip.address).await {
             Ok(open) if open.is_empty() && round > 0 => break,
             Ok(open) => open,
             Err(error) => {
@@ -243,13 +238,16 @@ async fn release(link: &Link, vip: &Vip) -> Result<bool, LinkError> {
         }
     }
     if let Err(error) = reset {
-        tracing::warn!(
-            "could not reset the connections to the virtual IP {}: {error}; clients may wait until their TCP keepalive. \
-             Hint: this needs CAP_NET_ADMIN and a kernel with CONFIG_INET_DIAG_DESTROY",
-            vip.address
-        );
+        warn_of_failed_reset(vip.address, &error);
     }
     Ok(was_there)
+}
+
+fn warn_of_failed_reset(address: IpAddr, error: &std::io::Error) {
+    tracing::warn!(
+        "could not reset the connections to the virtual IP {address}: {error}; clients may wait until their TCP keepalive. {}",
+        connections::RESET_HINT
+    );
 }
 
 struct VipManager {
@@ -294,7 +292,7 @@ impl VipManager {
     /// Whether the address is here and may be in use.
     async fn has_connections(&self) -> bool {
         let is_unused = async || {
-            connections::list(self.vip.address)
+            connections::at_address(self.vip.address)
                 .await
                 .is_ok_and(|open| open.is_empty())
         };

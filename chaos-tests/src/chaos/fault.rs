@@ -316,11 +316,6 @@ impl Fault {
             )
     }
 
-    /// Whether it consists only of requests to Matriarch.
-    pub fn is_planned(self) -> bool {
-        matches!(self, Self::Switchover | Self::RollingStop)
-    }
-
     /// Injects the fault, and returns once there is evidence of it; the error explains why it had no effect. `pick` selects among its
     /// targets and variants.
     pub async fn inject(self, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {

@@ -192,6 +192,18 @@ impl Network {
         home.run("ip", &["link", "set", CLIENT_INTERFACE, "up"]).map(drop)
     }
 
+    /// Drops all packets from and to a node, until the cut of this name is healed.
+    pub fn isolate(&self, name: &str, node: usize) -> Result<(), Error> {
+        let others = (0..self.nodes.len())
+            .filter(|other| *other != node)
+            .map(Port::Node)
+            .chain([Port::Clients]);
+        self.cut(
+            name,
+            &Vec::from_iter(others.flat_map(|other| Direction::both(Port::Node(node), other))),
+        )
+    }
+
     /// Turns the switch port of that interface on or off, and with it the carrier.
     pub fn set_client_link(&self, i: usize, is_up: bool) -> Result<(), Error> {
         self.switch

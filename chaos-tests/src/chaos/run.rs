@@ -5,7 +5,6 @@ use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::inject_membership;
 use crate::chaos::load::Load;
 use crate::chaos::production::Production;
-use crate::chaos::production::application::Disturbance;
 use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
@@ -185,7 +184,6 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         healed: Vec::new(),
         missed: Vec::new(),
         undo_messages: Vec::new(),
-        disturbances: Vec::new(),
     };
     let operator = workload.as_ref().and_then(Workload::operator);
     injector
@@ -224,9 +222,8 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let faults = injector.healed;
     let missed = injector.missed;
     let undo_messages = injector.undo_messages;
-    let disturbances = injector.disturbances;
     let stopped = match workload {
-        Some(workload) => Some(workload.stop(disturbances).await),
+        Some(workload) => Some(workload.stop().await),
         None => None,
     };
     match check_final_state(testbed, &history, &faults, plan).await {
@@ -372,8 +369,6 @@ struct Injector<'a> {
     healed: Vec<UndoneFault>,
     missed: Vec<String>,
     undo_messages: Vec<(u64, String)>,
-    /// When faults were being injected, whether they hit or not, and when they were in effect.
-    disturbances: Vec<Disturbance>,
 }
 
 impl Injector<'_> {
@@ -495,17 +490,11 @@ impl Injector<'_> {
     async fn inject(&mut self, entry: &Entry) {
         let name = entry.fault.name();
         let held = self.testbed.held.clone();
-        let begin = boot_ns();
         let outcome = if self.is_checked(entry) {
             Box::pin(availability::inject(entry.fault, self.testbed, entry.pick)).await
         } else {
             entry.fault.inject(self.testbed, entry.pick).await
         };
-        self.disturbances.push(Disturbance {
-            begin,
-            end: boot_ns(),
-            is_planned: entry.fault.is_planned(),
-        });
         match outcome {
             Ok(injected) => {
                 self.log(&format!("{name}: {}", injected.evidence));
@@ -531,13 +520,6 @@ impl Injector<'_> {
         ));
         self.undo_messages
             .extend(undo_messages.into_iter().map(|what| (injected.since, what)));
-        if !injected.fault.is_planned() {
-            self.disturbances.push(Disturbance {
-                begin: injected.since,
-                end: boot_ns(),
-                is_planned: false,
-            });
-        }
         self.healed.push(UndoneFault {
             injected,
             until,

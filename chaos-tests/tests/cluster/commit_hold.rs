@@ -127,7 +127,7 @@ fn through_proxy(node: &Node) -> Config {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_canceled_commit_keeps_waiting_for_a_standby() {
-    let mut cluster = generated::cluster(3, "--proxy", |file| {
+    let mut cluster = generated::cluster(3, "", |file| {
         let dynamic = &mut file["bootstrap"]["dcs"];
         dynamic["synchronous_standby_timeout"] = 120.into();
         // A crashed primary is then restarted in place, and a restart of its daemon fits into a lease.

@@ -17,6 +17,30 @@ async fn changes(cluster: &TestCluster, node: usize) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drill_uses_the_proxy_if_pgbouncer_admits_only_the_applications() {
+    if generated::pgbouncer_binary().is_none() {
+        return skipped!("{}", generated::NO_PGBOUNCER);
+    }
+    let patient = |file: &mut Value| file["bootstrap"]["dcs"]["ttl"] = json!(6);
+    let mut cluster = generated::cluster(3, "--pgbouncer --clients 10.1.0.0/16", patient).await;
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_converged(STARTUP_S).await;
+    await_healthy(&cluster, primary).await;
+    let node = &cluster.nodes[primary];
+    let output = node.command("drill --force").await;
+    let path = output
+        .lines()
+        .find_map(|line| line.strip_prefix("Client path: "))
+        .unwrap();
+    let string = node.command("dsn --driver libpq").await;
+    let expected = format!("@{}/DATABASE?sslmode=verify-full", path.replace(' ', ""));
+    assert!(
+        path.ends_with(":5000") && string.contains(&expected),
+        "{output}{string}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drill_through_pgbouncer_restores_the_roles_and_leaves_a_record_of_each_change() {
     if generated::pgbouncer_binary().is_none() {
         return skipped!("{}", generated::NO_PGBOUNCER);

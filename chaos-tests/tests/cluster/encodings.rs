@@ -165,7 +165,7 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_owner_of_the_daemons_database_prevents_no_change_of_primary() {
-    let mut cluster = generated::cluster(3, "--proxy", |file| {
+    let mut cluster = generated::cluster(3, "", |file| {
         let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
         rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
         let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];

@@ -20,7 +20,7 @@ async fn response(node: &Node) -> Option<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_proxy_offers_tls_whatever_happens_to_the_files_of_its_server() {
-    let mut cluster = generated::cluster(1, "--proxy", |_| ()).await;
+    let mut cluster = generated::cluster(1, "", |_| ()).await;
     cluster.nodes[0].start();
     cluster.await_converged(STARTUP_S).await;
     let node = &cluster.nodes[0];

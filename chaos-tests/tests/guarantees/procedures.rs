@@ -12,7 +12,7 @@ const PROXY_PORT: u16 = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_moves_the_sessions_of_the_proxy() {
-    let cluster = start(3, "--proxy").await;
+    let cluster = start(3, "").await;
     let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
     let new = &cluster.nodes[cluster.others(old)[0]];

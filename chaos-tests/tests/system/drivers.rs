@@ -104,6 +104,18 @@ async fn is_installed(driver: &Driver) -> bool {
     is_present
 }
 
+/// Whether those of `applications::PROGRAMS` are installed.
+pub async fn has_applications() -> bool {
+    let mut has_all = true;
+    for driver in DRIVERS
+        .iter()
+        .filter(|it| ["psycopg 3", "pgjdbc", "node-postgres"].contains(&it.name))
+    {
+        has_all &= is_installed(driver).await;
+    }
+    has_all
+}
+
 /// One session of a driver.
 struct Session {
     name: String,

@@ -27,3 +27,4 @@ mod sites;
 mod stack;
 mod ui;
 mod vip;
+mod vip_clients;

@@ -45,7 +45,7 @@ fn source_for(testbed: &Testbed, node: usize, destination: &str) -> String {
 }
 
 /// Whether a node's machine has the address.
-fn has(testbed: &Testbed, node: usize, address: &str) -> bool {
+pub fn has(testbed: &Testbed, node: usize, address: &str) -> bool {
     ip(testbed, node, "-o addr show").contains(&format!(" {address}/"))
 }
 

@@ -10,7 +10,6 @@ const at = (id) => document.getElementById(id);
 const events = new URL("events", document.querySelector("script[src]").src);
 const lines = new Map(); // member -> [{t, value}]
 const rows = new Map(); // member -> its cells
-const proxies = new Map(); // member -> its last known proxy: an unreachable member reports none
 const ruler = document.createElement("canvas").getContext("2d");
 let heardAt = 0;
 let announced = "";
@@ -132,41 +131,26 @@ function showHealth({ status, explain }) {
   say(at("reason"), [...(isSaid ? [] : [`${writes}.`]), ...progress].join(" "));
 }
 
-function showConnect(word) {
-  const { explain, status } = word;
-  const isStandby = isStandbyCluster(word);
-  const servers = explain.members.filter((member) => member.host);
-  for (const { name, proxy, state } of status.members) {
-    if (proxy) proxies.set(name, proxy);
-    else if (["running", "streaming"].includes(state)) proxies.delete(name);
-  }
-  const proxied = isStandby ? [] : servers.filter(({ name }) => proxies.has(name));
-  const hasProxy = proxied.length > 0;
-  const endpoint = (host, port) => `${host.includes(":") && host[0] !== "[" ? `[${host}]` : host}:${port}`;
-  let hosts = hasProxy ? proxied.map(({ name }) => proxies.get(name)) : servers.map((it) => endpoint(it.host, it.port));
-  const vip = !isStandby && status.vip_address;
-  if (vip) hosts = [...new Set(hosts.map((host) => endpoint(vip, host.split(":").pop())))];
-  // The proxy holds a new connection until there is a primary, by default for up to 10 s.
-  const options = `${hasProxy || isStandby ? "" : "target_session_attrs=read-write&"}connect_timeout=${hasProxy ? 12 : 2}`;
-  const direct = isStandby ? "Read-only, to any member" : "Directly to PostgreSQL";
-  say(at("path"), vip ? "Through the virtual IP" : hasProxy ? "Through the proxy" : direct);
-  const parts = ["postgresql://USER@", ...hosts.join(",").split(/(?<=,)/), "/DATABASE?", ...options.split(/(?<=&)/)];
-  update(at("url"), ...parts.map((part) => make("span", "", part, make("wbr"))));
-  at("url").hidden = at("copy").hidden = hosts.length === 0;
-
-  const missing = hasProxy && !vip ? servers.filter((it) => !proxied.includes(it)).map((it) => it.name) : [];
-  const pooled = status.members.filter((member) => member.has_pgbouncer).map((member) => member.name);
-  let how = servers.length > 1 && !vip && "The client tries each host until it finds the primary.";
-  if (hasProxy) how = `${vip ? "The" : "Each"} proxy routes connections to the current primary.`;
-  if (isStandby) how = "A standby cluster accepts no writes.";
+function showConnect({ status }) {
+  at("route").onchange = at("driver").onchange = () => showConnect({ status });
+  for (const option of at("route").options) option.disabled = !status.connect[option.value];
+  const wanted = status.connect[at("route").value] ? at("route").value : "read_only";
+  const route = status.connect[wanted];
+  if (route) at("route").value = wanted;
+  const text = route?.strings[at("driver").value] || "";
+  const isProxied = route?.selection === "proxy";
+  const path = route?.is_virtual_ip ? "Through the virtual IP" : isProxied ? "Through the proxies" : "Directly to PostgreSQL";
+  say(at("path"), route ? path : "–");
+  update(at("url"), ...text.split(/(?<=[,&?;@])/).map((part) => make("span", "", part, make("wbr"))));
+  at("url").hidden = at("copy").hidden = !text;
+  at("authority").hidden = !route?.sslmode.startsWith("verify");
   update(
     at("connect"),
     status.writes.status !== "ok" && make("span", `note ${SEVERITIES[status.writes.status][1]}`,
       status.writes.cause || (status.is_current ? status.writes.summary : "This node knows of no primary.")),
-    note(how),
-    note(vip && `${status.vip}.`),
-    note(missing.length > 0 && `Not in the URL, because no proxy is reported there: ${missing.join(", ")}.`),
-    note(pooled.length > 0 && `PgBouncer is configured on ${pooled.join(", ")}; use its port for pooled connections.`),
+    note(route && !text && "This driver cannot choose among several servers; it needs the proxy."),
+    note(status.is_standby_cluster && "A standby cluster accepts no writes."),
+    note(route?.is_virtual_ip && status.vip && `${status.vip}.`),
   );
 }
 
@@ -636,7 +620,7 @@ function listen() {
 at("copy").onclick = () => {
   getSelection().selectAllChildren(at("url"));
   if (document.execCommand("copy")) say(at("copy"), "Copied");
-  setTimeout(() => say(at("copy"), "Copy URL"), 2000);
+  setTimeout(() => say(at("copy"), "Copy"), 2000);
 };
 setInterval(tellLink, 500);
 if (!matchMedia("(prefers-reduced-motion: reduce)").matches) {

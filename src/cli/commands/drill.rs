@@ -13,8 +13,10 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Code, Condition, Endpoint, MemberName, Severity};
+use matriarch_base::tls::client::Verification;
+use matriarch_core::cluster::{ClientTls, Code, Condition, Endpoint, MemberName, Severity};
 use matriarch_core::config::{self, Config};
+use matriarch_core::connect::Route;
 use matriarch_core::health::Health;
 use matriarch_postgres::{DrillSetup, Postgres, PostgresError};
 use serde::Serialize;
@@ -25,6 +27,8 @@ use std::time::Duration;
 const STEP_DEADLINE: Duration = Duration::from_secs(1_800);
 /// How long the first evidence of health, and the first commit, may take; ms.
 const START_MS: u64 = 10_000;
+/// How long a PgBouncer that refuses the client is tried, ms. It may admit only the applications' network.
+const REFUSED_MS: u64 = 3_000;
 /// How long the cleanup waits for a primary, ms.
 const CLEANUP_MS: u64 = 60_000;
 const POLL: Duration = Duration::from_millis(100);
@@ -41,8 +45,8 @@ pub struct Drill {
     /// Also kill the primary's PostgreSQL; only on the primary's machine
     #[arg(long)]
     crash: bool,
-    /// Where the client connects, such as a load balancer; can be repeated (default: PgBouncer, the proxy or PostgreSQL, at the virtual IP or
-    /// on all members)
+    /// Where the client connects, such as a load balancer; can be repeated (default: where `dsn --driver` does, through PgBouncer
+    /// if that admits this machine)
     #[arg(long, value_name = "HOST:PORT")]
     connect: Vec<String>,
     /// Print the result as JSON; requires --force
@@ -136,6 +140,13 @@ struct Run {
     postgres: Postgres,
 }
 
+/// Where the client connects, and how it verifies the certificates there.
+type ClientPath = (Vec<Endpoint>, Verification);
+
+fn names(hosts: &[Endpoint]) -> Vec<String> {
+    hosts.iter().map(ToString::to_string).collect()
+}
+
 fn failed(why: PostgresError) -> CliError {
     refused!("{why}")
 }
@@ -161,11 +172,8 @@ impl Drill {
             config,
         };
         let before = self.check(&mut run).await?;
-        let hosts = self.client_path(&run, &before)?;
-        let mut outcome = Outcome {
-            client_path: hosts.iter().map(ToString::to_string).collect(),
-            ..Outcome::default()
-        };
+        let paths = self.client_paths(&before)?;
+        let mut outcome = Outcome::default();
         if !self.force {
             let crash = if self.crash {
                 ", then kills the primary's PostgreSQL, and switches back again"
@@ -175,7 +183,7 @@ impl Drill {
             console.say(&format!(
                 "The drill switches over to a standby and back{crash}. Each time, writes pause and sessions can be terminated.\n\
                  All rows of unlogged tables are lost, in all databases. A temporary role writes to a temporary database through {}.",
-                outcome.client_path.join(", ")
+                Vec::from_iter(paths.iter().map(|(hosts, _)| names(hosts).join(", "))).join(" or ")
             ))?;
             if !console.confirm(&format!(
                 "Are you sure you want to run a drill on cluster {}?",
@@ -187,7 +195,7 @@ impl Drill {
         }
         let mut signals = StopSignals::listen()?;
         let result = tokio::select! {
-            result = Box::pin(self.steps(&mut run, &hosts, &mut outcome, console)) => result,
+            result = Box::pin(self.steps(&mut run, &paths, &mut outcome, console)) => result,
             () = signals.received() => Err(refused!("the drill was interrupted. Hint: `matriarch list` shows the current primary")),
         };
         console.note("Dropping the drill's database and role");
@@ -266,43 +274,34 @@ impl Drill {
         ))
     }
 
-    /// The addresses that the node file offers to applications.
-    fn client_path(&self, run: &Run, now: &Snapshot) -> Result<Vec<Endpoint>, CliError> {
+    /// The ways that applications take, in the order in which they are tried.
+    fn client_paths(&self, now: &Snapshot) -> Result<Vec<ClientPath>, CliError> {
         if !self.connect.is_empty() {
-            let parsed = self.connect.iter().map(|text| config::address(text, None));
-            return parsed
-                .map(|address| {
-                    address
-                        .map(|(host, port)| Endpoint { host, port })
-                        .map_err(|why| refused!("--connect: {why}"))
-                })
-                .collect();
+            let parse = |text: &String| {
+                let (host, port) = config::address(text, None).map_err(|why| refused!("--connect: {why}"))?;
+                Ok(Endpoint { host, port })
+            };
+            let hosts = self.connect.iter().map(parse).collect::<Result<_, CliError>>()?;
+            return Ok(vec![(hosts, Verification::Anybody)]);
         }
-        let config = &run.config;
-        let pooler = config
-            .notify
-            .generated_pgbouncer()
-            .map(|pgbouncer| pgbouncer.port);
-        let port = pooler.or(config.proxy_address().map(|proxy| proxy.port));
-        let servers = now.explained.members.iter().filter_map(|member| {
-            Some(Endpoint {
-                host: now
-                    .health
-                    .vip_address
-                    .map(|vip| vip.to_string())
-                    .or(member.host.clone())?,
-                port: port.unwrap_or(member.port?),
-            })
-        });
-        let mut servers: Vec<_> = servers.collect();
-        servers.dedup();
-        Ok(servers)
+        let routes = now.health.connect.clone();
+        let path = |route: Route| match route.sslmode {
+            ClientTls::VerifyFull => (route.hosts, Verification::Named),
+            ClientTls::VerifyCa => (route.hosts, Verification::Signed),
+            ClientTls::Require | ClientTls::Prefer => (route.hosts, Verification::Anybody),
+        };
+        Ok(routes
+            .pooled
+            .into_iter()
+            .chain(routes.read_write)
+            .map(path)
+            .collect())
     }
 
     async fn steps(
         &self,
         run: &mut Run,
-        hosts: &[Endpoint],
+        paths: &[ClientPath],
         outcome: &mut Outcome,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
@@ -315,29 +314,23 @@ impl Drill {
         setup.drop_all().await.map_err(failed)?;
         setup.create(&name, &password).await.map_err(failed)?;
         drop(setup);
-        let configs = hosts.iter().map(|at| {
-            let mut config = tokio_postgres::Config::new();
-            config
-                .host(&at.host)
-                .port(at.port)
-                .user(&name)
-                .password(&password)
-                .dbname(&name);
-            config.application_name(DrillSetup::APPLICATION);
-            (at.to_string(), config)
-        });
-        let writer = TestWriter::start(configs.collect())?;
-        let begun = clock::now();
-        while writer.stats().rows == 0 {
-            if clock::now().since(begun) > START_MS {
-                return Err(refused!(
-                    "the client could not commit a row ({}); the primary was not changed. Hint: that address must lead to the primary, and pg_hba.conf must admit the role and \
-                     the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect",
-                    writer.stats().error.as_deref().unwrap_or("its statement failed")
+        let mut started = Err("the node reports no addresses".to_owned());
+        for (left, path) in (0..paths.len()).rev().zip(paths) {
+            if let (Err(why), false) = (&started, outcome.client_path.is_empty()) {
+                console.note(&format!(
+                    "Bypassing PgBouncer, which does not admit this client: {why}"
                 ));
             }
-            tokio::time::sleep(POLL).await;
+            outcome.client_path = names(&path.0);
+            started = run.start_writer(path, (&name, &password), left > 0).await?;
+            if started.is_ok() {
+                break;
+            }
         }
+        let writer = started.map_err(|why| refused!(
+            "the client could not commit a row ({why}); the primary was not changed. Hint: that address must lead to the primary, and pg_hba.conf must admit the role and \
+             the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect"
+        ))?;
         let mut plan = vec![Action::Switchover(None), Action::Switchover(original.clone())];
         if self.crash {
             plan.extend([Action::Crash, Action::Switchover(original)]);
@@ -385,6 +378,51 @@ enum Action {
 }
 
 impl Run {
+    /// Starts the client, and waits for its first commit. The inner error is the client's last one.
+    async fn start_writer(
+        &self,
+        (hosts, verification): &ClientPath,
+        (name, password): (&str, &str),
+        has_alternative: bool,
+    ) -> Result<Result<TestWriter, String>, CliError> {
+        let configs = hosts.iter().map(|at| {
+            let mut config = tokio_postgres::Config::new();
+            config
+                .host(&at.host)
+                .port(at.port)
+                .user(name)
+                .password(password)
+                .dbname(name);
+            config.application_name(DrillSetup::APPLICATION);
+            (at.to_string(), config)
+        });
+        let ca = self
+            .config
+            .postgresql
+            .as_ref()
+            .and_then(config::PostgresConfig::server_ca);
+        let ca = ca.filter(|_| *verification != Verification::Anybody);
+        let writer = TestWriter::start(
+            configs.collect(),
+            *verification,
+            ca.as_ref().map(|(file, _)| file.as_path()),
+        )?;
+        let begun = clock::now();
+        while writer.stats().rows == 0 {
+            let error = writer.stats().error;
+            let limit_ms = if has_alternative && error.is_some() {
+                REFUSED_MS
+            } else {
+                START_MS
+            };
+            if clock::now().since(begun) > limit_ms {
+                return Ok(Err(error.unwrap_or_else(|| "its statement failed".to_owned())));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(Ok(writer))
+    }
+
     async fn snapshot(&mut self) -> Result<Snapshot, CliError> {
         Ok(Snapshot {
             explained: self.cluster.get("/explain").await?.parse("an explanation")?,

@@ -119,6 +119,8 @@ pub struct Facts {
     pub vitals: LocalObservations,
     /// The certificates that this node uses.
     pub certificates: Vec<CertificateStatus>,
+    /// The CA certificates with which clients verify the servers, in PEM format.
+    pub authority: Option<Arc<str>>,
 }
 
 impl Facts {

@@ -13,7 +13,7 @@ use super::{Refusal, refusal};
 /// The level of everything that version 0.10.0 understands.
 pub const FIRST_LEVEL: u16 = 1;
 /// The highest level that this build understands, and that its member registers. A release raises it at most once.
-pub const LEVEL: u16 = 1;
+pub const LEVEL: u16 = 2;
 /// The oldest release, by its major and minor version, that can be in a cluster with this one.
 const OLDEST_PEER: (u32, u32) = (0, 10);
 
@@ -57,6 +57,7 @@ impl Leveled for PeerMessage {
         match self {
             Self::Request(request) => request.level(),
             Self::Forwarded(forwarded) => forwarded.order.level(),
+            Self::VipClients(_) => 2,
             Self::Report(_) | Self::RequestReport | Self::ReportAge(_) => FIRST_LEVEL,
         }
     }

@@ -62,8 +62,8 @@ pub use local_observations::{
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
-    ArchiverStatus, Archiving, Collations, Installation, Measurements, Monitoring, PgbouncerStatus,
-    ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage, VipFailure,
+    ArchiverStatus, Archiving, ClientAccess, ClientTls, Collations, Installation, Measurements, Monitoring,
+    PgbouncerStatus, ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
@@ -76,9 +76,9 @@ pub use remote::{
     UpstreamReport,
 };
 pub use report::{
-    AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
-    PostgresReport, PostgresState, PreparationReport, Promise, Reachability, Rebuild, Report, ReportResponse,
-    Role, STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
+    AgedReport, BootstrapOffer, ClientList, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage,
+    PeerReply, PostgresReport, PostgresState, PreparationReport, Promise, Reachability, Rebuild, Report,
+    ReportResponse, Role, STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
 };
 pub use request::{
     ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest, SwitchoverRequest,

@@ -35,6 +35,36 @@ pub struct Monitoring {
     /// The last epoch in which it began to accept clients, and for how many milliseconds it had seen no primary accept them before.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_pause: Option<(Epoch, u64)>,
+    /// What it offers to clients besides PostgreSQL's port and the proxy's for writers; `None` for a witness.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<ClientAccess>,
+}
+
+/// See [`Monitoring::access`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientAccess {
+    /// The proxy's port for readers.
+    pub read_only_port: Option<u16>,
+    /// The port of the generated PgBouncer.
+    pub pooled_port: Option<u16>,
+    /// The strongest `sslmode` that is known to work.
+    pub tls: ClientTls,
+}
+
+/// A client's `sslmode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ClientTls {
+    /// TLS is off, or not known to be on.
+    #[default]
+    Prefer,
+    /// The CA is not known.
+    Require,
+    /// The certificate may lack the address.
+    VerifyCa,
+    /// The certificate has the address.
+    VerifyFull,
 }
 
 impl Monitoring {

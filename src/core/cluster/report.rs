@@ -718,6 +718,19 @@ pub enum PeerMessage {
     /// `PeerReply::InProgress`, after which it is sent again.
     #[serde(rename = "Errand")]
     Forwarded(Box<ForwardedRequest>),
+    /// The sender has the virtual IP, and these connections to it; answered by `PeerReply::Received`.
+    VipClients(ClientList),
+}
+
+/// Connections to the virtual IP.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientList {
+    /// The virtual IP.
+    pub address: std::net::IpAddr,
+    /// Whether they replace those that the sender has listed before, instead of adding to them.
+    pub is_whole: bool,
+    /// The address of a client's host, the port that it has connected to, and its own ports.
+    pub clients: Vec<(std::net::IpAddr, u16, Vec<u16>)>,
 }
 
 /// The reply to a [`PeerMessage`].
@@ -727,7 +740,7 @@ pub enum PeerReply {
     Answer(ReportResponse),
     /// This node does not lead. A report was stored all the same.
     NotLeader,
-    /// The request for a report was received.
+    /// The request for a report, or the list of clients, was received.
     #[serde(rename = "Heard")]
     Received,
     /// The result of a request.

@@ -97,7 +97,24 @@ pub enum MoveSessions {
     Never,
 }
 
+impl super::PostgresConfig {
+    /// The CA with which this node verifies the servers, and whether it checks their names.
+    pub fn server_ca(&self) -> Option<(PathBuf, bool)> {
+        let logins = [&self.auth.superuser, &self.auth.replication, &self.auth.rewind];
+        let ca = logins.iter().find_map(|login| login.options.get("sslrootcert"))?;
+        let checks_name = logins
+            .iter()
+            .any(|login| login.sslmode.as_deref() == Some("verify-full"));
+        Some((ca.into(), checks_name))
+    }
+}
+
 impl Config {
+    /// The proxy's port for readers.
+    pub fn read_only_port(&self) -> Option<u16> {
+        Some(units::address(&self.proxy.as_ref()?.ro, None).ok()?.1)
+    }
+
     /// The address at which other nodes reach this proxy's port for writers.
     pub fn proxy_address(&self) -> Option<Endpoint> {
         let (host, port) = units::address(&self.proxy.as_ref()?.rw, None).ok()?;

@@ -33,6 +33,7 @@ pub mod tolerance;
 mod upkeep;
 pub mod view;
 pub mod vip;
+pub mod vip_clients;
 pub mod vip_reachability;
 mod wal_check;
 

@@ -6,13 +6,15 @@ use super::switchover::{self, choose_candidate};
 use super::sync::may_acknowledge;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    CrossSite, Member, MemberName, Quorum, Refusal, Report, Settings, State, Test, Work, refusal,
+    CrossSite, Member, MemberName, Quorum, Refusal, Report, Settings, State, Test, VipStatus, Work, refusal,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cost of a Raft leader that would be lost together with the primary, or with standbys, in milliseconds of distance.
 const WITH_PRIMARY_MS: u64 = 10_000;
 const WITH_STANDBYS_MS: u64 = 75;
+/// The additional cost of one that would be lost together with the proxies' virtual IP.
+const WITH_VIP_MS: u64 = 50;
 /// The cost of a voter that cannot do a leader's work, which outweighs all others.
 pub(crate) const IMPAIRED_MS: u64 = 100_000;
 /// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
@@ -110,7 +112,8 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
             _ if view.state.members.values().any(has_data) => WITH_STANDBYS_MS,
             _ => 0,
         };
-        Some((info.raft_id, reached.get(&info.raft_id)? + risk_ms))
+        let vip_ms = WITH_VIP_MS * u64::from(received.report.vip_status == VipStatus::Holding);
+        Some((info.raft_id, reached.get(&info.raft_id)? + risk_ms + vip_ms))
     };
     view.state
         .members

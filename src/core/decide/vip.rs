@@ -1,5 +1,5 @@
 //! Chooses the holder of the proxies' virtual IP address: the current holder as long as its proxy works, then the
-//! first able member.
+//! able member whose loss would cost the least.
 //!
 //! The address has a lease like the primary role, but its holder is not replicated. A new leader waits until any earlier grant
 //! has expired, unless the holder itself reports that it has the address. So at most one node has it, and a change of
@@ -17,6 +17,17 @@ const SILENT_MS: u64 = 1_000;
 /// The kernel removes an address with a coarse clock, so it may outlive a dead daemon by this much.
 const KERNEL_SLACK_MS: u64 = 500;
 
+/// The reports of the other members that could take the address.
+pub fn successors<'a>(
+    me: &MemberName,
+    members: &'a [AgedReport],
+) -> impl Iterator<Item = &'a Report> + Clone {
+    let able = members.iter().filter(move |AgedReport { report, age_ms }| {
+        report.member() != me && *age_ms < SILENT_MS && report.vip_status != VipStatus::No
+    });
+    able.map(|aged| &aged.report)
+}
+
 /// Whether a member leaves the address to another one that shows that it serves clients better: its proxy reaches the primary, or else
 /// its PgBouncer works. If no other does, the address stays, and still serves whom it can.
 pub fn yields(
@@ -30,21 +41,13 @@ pub fn yields(
         (Some(own), Some(other)) if own != other => other,
         _ => is_up(pgbouncer) == Some(false) && is_up(other.pgbouncer) == Some(true),
     };
-    members.iter().any(|AgedReport { report, age_ms }| {
-        report.member() != me
-            && *age_ms < SILENT_MS
-            && report.vip_status != VipStatus::No
-            && is_better(&report.monitoring)
-    })
+    successors(me, members).any(|report| is_better(&report.monitoring))
 }
 
 /// Whether a member leaves the address to another one because it fails a self-test: clients cannot reach it, or its proxy cannot learn of
 /// a new primary.
 pub fn is_impaired(own: &Report, members: &[AgedReport], settings: &Settings) -> bool {
-    let able = members
-        .iter()
-        .filter(|aged| aged.age_ms < SILENT_MS && aged.report.vip_status != VipStatus::No);
-    let others = able.map(|aged| &aged.report);
+    let others = successors(own.member(), members);
     let gives_way = |test: Test| {
         own.gives_way(&[test], test.limit_ms(settings), others.clone())
             .is_some()
@@ -62,10 +65,12 @@ pub struct VipGrant {
 }
 
 /// The member that may hold the address now. `lead_since` is when this leader began to lead.
+///
+/// A new holder is not the leader, whose loss would add an election to the wait. It is the primary if possible, which saves clients a hop.
 pub fn vip_holder<'a>(
     reports: &'a BTreeMap<MemberName, ReceivedReport>,
     granted: Option<&'a VipGrant>,
-    lead_since: Moment,
+    (leader, lead_since): (u64, Moment),
     wait_ttl_ms: u64,
     now: Moment,
 ) -> Option<&'a MemberName> {
@@ -94,7 +99,8 @@ pub fn vip_holder<'a>(
         },
     };
     fresh()
-        .find(|(_, received)| free && received.report.vip_status != VipStatus::No)
+        .filter(|(_, received)| free && received.report.vip_status != VipStatus::No)
+        .min_by_key(|(_, received)| (received.report.info.raft_id == leader, !received.report.serves))
         .map(|(name, _)| name)
 }
 
@@ -129,7 +135,7 @@ mod tests {
             at: Moment(at),
         });
         let reports = reports(reported);
-        vip_holder(&reports, granted.as_ref(), Moment(0), TTL, Moment(now)).map(ToString::to_string)
+        vip_holder(&reports, granted.as_ref(), (0, Moment(0)), TTL, Moment(now)).map(ToString::to_string)
     }
 
     #[test]
@@ -195,6 +201,25 @@ mod tests {
             None,
             "heard of too long ago"
         );
+    }
+
+    #[test]
+    fn a_new_holder_is_not_the_leader_and_otherwise_the_primary() {
+        let chosen = |names: &[&str], primary: &str| {
+            let mut all = reports(&Vec::from_iter(
+                names.iter().map(|name| (*name, VipStatus::Eligible, OVER)),
+            ));
+            for (id, (name, received)) in (1..).zip(&mut all) {
+                received.report.info.raft_id = id;
+                received.report.serves = name.as_str() == primary;
+            }
+            vip_holder(&all, None, (1, Moment(0)), TTL, Moment(OVER))
+                .unwrap()
+                .to_string()
+        };
+        assert_eq!(chosen(&["a", "b", "c"], "c"), "c");
+        assert_eq!(chosen(&["a", "b", "c"], "a"), "b");
+        assert_eq!(chosen(&["a"], "c"), "a");
     }
 
     #[test]

@@ -64,6 +64,9 @@ pub struct Health {
     /// That address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vip_address: Option<core::net::IpAddr>,
+    /// How applications connect.
+    #[serde(default)]
+    pub connect: crate::connect::Routes,
     /// All members, by name.
     pub members: Vec<MemberHealth>,
     /// The sites of the members, by name.
@@ -201,6 +204,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         backups: backup::summary(&evidence),
         vip: writes::vip_summary(&evidence),
         vip_address: writes::vip(&evidence).map(|(address, _)| address),
+        connect: crate::connect::routes(facts),
         members: members
             .map(|name| evidence.member(name, outages.get(name).filter(is_known)))
             .collect(),

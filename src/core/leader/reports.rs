@@ -475,11 +475,23 @@ impl MemberReports {
 
     /// Grants the proxies' virtual IP address to this member, if it is the chosen holder; returns for how many ms.
     /// Call it only after a quorum has confirmed the leadership since the report arrived.
-    pub fn grant_address(&self, requester: &MemberName, state: &State, now: Moment) -> Option<u64> {
+    pub fn grant_address(
+        &self,
+        requester: &MemberName,
+        leader: u64,
+        state: &State,
+        now: Moment,
+    ) -> Option<u64> {
         let mut inner = self.lock();
         let (_, lead_since) = inner.lead?;
         let granted = inner.vip_holder.as_ref();
-        let chosen = vip::vip_holder(&inner.reports, granted, lead_since, state.wait_ttl_ms, now)?;
+        let chosen = vip::vip_holder(
+            &inner.reports,
+            granted,
+            (leader, lead_since),
+            state.wait_ttl_ms,
+            now,
+        )?;
         if chosen != requester {
             return None;
         }

@@ -54,6 +54,9 @@ struct Arguments {
     /// Measure partial failures on Patroni and on Matriarch instead. Requires root.
     #[arg(long)]
     partial: bool,
+    /// Measure the slowest client at the virtual IP instead, with `--peers` also on Patroni. Requires root.
+    #[arg(long)]
+    slowest: bool,
     /// Measure what the built-in proxy costs instead, beside HAProxy and PgBouncer.
     #[arg(long)]
     proxy: bool,
@@ -134,6 +137,13 @@ async fn measure(arguments: Arguments) {
             cpu_saturation::measure(mode, arguments.ttl, arguments.load_seconds, &arguments.only).await
         );
         return;
+    }
+    if arguments.slowest {
+        return show(peers::clients::measure(
+            arguments.trials,
+            &arguments.only,
+            arguments.peers,
+        ));
     }
     if arguments.peers {
         return show(peers::measure(&arguments.mode, arguments.trials, &arguments.only).await);

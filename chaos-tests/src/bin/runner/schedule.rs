@@ -12,7 +12,7 @@ const GROUPS: &[(&str, Group)] = &[
     ("system/cpu_saturation::", Group::Alone),
     ("system/chaos::", Group::Heavy),
     ("system/sites::", Group::Heavy),
-    ("system/vip::", Group::Heavy),
+    ("system/vip", Group::Heavy),
     ("system/demo::", Group::Heavy),
     ("system/documentation::", Group::Heavy),
     ("system/differential::", Group::Heavy),

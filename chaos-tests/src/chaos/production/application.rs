@@ -28,10 +28,6 @@ const PROXY_PORT: u16 = 5_000;
 const SLOW: Duration = Duration::from_secs(5);
 /// Pause after each statement and each failed connection attempt.
 const PACE: Duration = Duration::from_millis(40);
-/// A fault may still cause a failover this long after it was undone.
-const AFTERMATH_NS: u64 = 5_000_000_000;
-/// A statement that gets an answer gets it within this time, so a later fault does not explain why it hangs.
-const STATEMENT_NS: u64 = 2_000_000_000;
 
 /// Where a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,26 +117,6 @@ impl Kind {
     }
 }
 
-/// A fault or a planned action, in nanoseconds of the boot-time clock.
-#[derive(Clone, Copy, Debug)]
-pub struct Disturbance {
-    /// When it began.
-    pub begin: u64,
-    /// When it was over.
-    pub end: u64,
-    /// Whether Matriarch was asked to do it, and could therefore close its clients' connections first.
-    pub is_planned: bool,
-}
-
-/// Whether a statement sent at this time must return. Without keepalives, that is promised only for planned actions.
-fn must_return(has_keepalives: bool, sent: u64, disturbances: &[Disturbance]) -> bool {
-    let during = |is_planned: bool| {
-        let mut these = disturbances.iter().filter(|one| one.is_planned == is_planned);
-        these.any(|one| one.begin <= sent + STATEMENT_NS && sent <= one.end + AFTERMATH_NS)
-    };
-    has_keepalives || during(true) && !during(false)
-}
-
 /// Rows are identified by the index of their client and the time at which they were sent.
 #[derive(Default)]
 struct Journal {
@@ -166,10 +142,8 @@ pub struct Row {
 pub struct Outcome {
     /// The acknowledged rows.
     pub acknowledged: Vec<Row>,
-    /// A message for each statement that must return and has not.
+    /// A message for each statement that has not returned.
     pub hanging: Vec<String>,
-    /// Statements without keepalives that hang for another reason than a planned action.
-    pub hanging_unplanned: usize,
 }
 
 /// The running clients.
@@ -215,33 +189,27 @@ impl Application {
         }
     }
 
-    /// Sends no more statements, and waits up to `timeout` for those that must return.
-    pub async fn stop(mut self, disturbances: &[Disturbance], timeout: Duration) -> Outcome {
+    /// Sends no more statements, and waits up to `timeout` for those that are pending.
+    pub async fn stop(mut self, timeout: Duration) -> Outcome {
         self.clients.shutdown().await;
         let stopped = boot_ns();
-        while !self.outcome(disturbances).hanging.is_empty()
-            && Duration::from_nanos(boot_ns() - stopped) < timeout
-        {
+        while !self.outcome().hanging.is_empty() && Duration::from_nanos(boot_ns() - stopped) < timeout {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        self.outcome(disturbances)
+        self.outcome()
     }
 
-    fn outcome(&self, disturbances: &[Disturbance]) -> Outcome {
+    fn outcome(&self) -> Outcome {
         let journal = self.journal.lock().unwrap();
         let mut outcome = Outcome::default();
         for &(writer, sent) in &journal.pending {
-            let kind = CLIENTS[writer];
-            if must_return(kind.has_keepalives, sent, disturbances) {
-                let at = seconds(sent.saturating_sub(self.started));
-                let message = format!(
-                    "{} still waits for the statement sent at {at:.1} s",
-                    kind.describe()
-                );
-                outcome.hanging.push(message);
-            } else if Duration::from_nanos(boot_ns() - sent) > SLOW {
-                outcome.hanging_unplanned += 1;
-            }
+            let (client, at) = (
+                CLIENTS[writer].describe(),
+                seconds(sent.saturating_sub(self.started)),
+            );
+            outcome.hanging.push(format!(
+                "{client} still waits for the statement sent at {at:.1} s"
+            ));
         }
         outcome.acknowledged.clone_from(&journal.acknowledged);
         outcome
@@ -280,27 +248,5 @@ async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Jo
             }
             tokio::time::sleep(PACE).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn without_keepalives_only_a_planned_action_must_end_a_statement() {
-        const S: u64 = 1_000_000_000;
-        let span = |begin, end, is_planned| Disturbance {
-            begin: begin * S,
-            end: end * S,
-            is_planned,
-        };
-        let switchover = span(20, 22, true);
-        let crash = span(18, 25, false);
-        assert!(must_return(false, 20 * S, &[switchover]));
-        assert!(must_return(false, 20 * S, &[switchover, span(30, 35, false)]));
-        assert!(!must_return(false, 20 * S, &[switchover, crash]));
-        assert!(!must_return(false, 40 * S, &[switchover]));
-        assert!(must_return(true, 20 * S, &[crash]));
     }
 }

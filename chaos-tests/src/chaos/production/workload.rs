@@ -1,6 +1,6 @@
 //! The production profile's share of a run: the application and the operator, and afterwards the verdict on them and on the audit.
 
-use super::application::{self, Application, Disturbance, Row};
+use super::application::{self, Application, Row};
 use super::audit::{self, Acknowledged, Finding};
 use super::operator::{Action, Executed, Operator};
 use super::{Error, Production};
@@ -69,16 +69,11 @@ impl Workload {
         }
     }
 
-    /// Stops the application. `faults` decide, with the commands, which of its statements must return.
-    pub async fn stop(self, mut faults: Vec<Disturbance>) -> Finished {
-        faults.extend(self.commands.iter().map(|command| Disturbance {
-            begin: command.begin,
-            end: command.end,
-            is_planned: true,
-        }));
+    /// Stops the application.
+    pub async fn stop(self) -> Finished {
         Finished {
             unserved: self.application.await_service(WAIT_LIMIT).await,
-            application: self.application.stop(&faults, WAIT_LIMIT).await,
+            application: self.application.stop(WAIT_LIMIT).await,
             commands: self.commands,
         }
     }
@@ -99,10 +94,6 @@ impl Finished {
         verdict.count(
             "application rows acknowledged",
             self.application.acknowledged.len(),
-        );
-        verdict.count(
-            "clients without keepalives left hanging by a fault",
-            self.application.hanging_unplanned,
         );
         let succeeded = self.commands.iter().filter(|command| command.succeeded).count();
         verdict.count(

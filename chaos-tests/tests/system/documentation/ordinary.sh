@@ -31,7 +31,7 @@ expect() {
 }
 
 if [ "$3" = names ]; then
-  run_printed "matriarch init --bin-dir $2 --proxy --clients 10.1.0.0/16 db1 db2 db3"
+  run_printed "matriarch init --bin-dir $2 --clients 10.1.0.0/16 db1 db2 db3"
 else
   on $N1 'matriarch init -o /run/there 10.0.0.1 >/dev/null; grep "data_dir: ./var/lib/pgsql/cluster1" /run/there/node1/node.yml'
   run_printed "matriarch init --bin-dir $2 --proxy --vip fd00::100/64 fd00::11 fd00:0::12 [fd00::13]"

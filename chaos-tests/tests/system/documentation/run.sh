@@ -17,7 +17,7 @@ install_matriarch() {
   run "$1" 'how-to/install.md|2. Install the systemd unit|1'
 }
 
-sql() { on $N1 "psql -XAt 'host=10.0.0.100 user=app connect_timeout=3' -c \"$1\""; }
+sql() { on $N1 "psql -XAt 'host=10.0.0.100 port=5000 user=app connect_timeout=12' -c \"$1\""; }
 listed_primary() { on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" { sub(/:.*/, "", $3); print $3 }' | grep .; }
 # No leader is listed until a restarted daemon has probed its server.
 primary() { for _ in $(seq 100); do listed_primary && return; sleep 0.2; done; fail "no primary is listed"; }
@@ -52,7 +52,7 @@ run "$(primary)" 'tutorial.md|3. Connect a client|1'
 for machine in $N1 $N2 $N3; do await "the database" on $machine 'sudo -u postgres psql -c "" app'; done
 run $N2 'tutorial.md|3. Connect a client|2' 'CREATE TABLE t (id int)'
 run $N2 'how-to/install.md|5. Test the installation|1' '\conninfo'
-on $N2 "psql -c '' 'host=db.example.com hostaddr=10.0.0.100 user=app sslmode=verify-full sslrootcert=/etc/matriarch/ca.crt'"
+on $N2 "psql -c '' 'host=db.example.com hostaddr=10.0.0.100 port=5000 user=app sslmode=verify-full sslrootcert=/etc/matriarch/ca.crt'"
 # shellcheck disable=SC2016
 on $N1 'grep -x "CapPrm:.0*" "/proc/$(pgrep -x matriarch-proxy)/status"' || fail "the proxy has capabilities"
 run "$(primary)" 'how-to/install.md|5. Test the installation|2'
@@ -147,6 +147,6 @@ await "the new address" reports $N1 'member list -f tsv' 10.0.0.23:2222
 check
 # Its vote counts, and the old one does not.
 crash $N1
-await "a failover" on $N2 "psql 'host=10.0.0.100 user=app connect_timeout=3' -c 'SET statement_timeout = 3000' -c 'CREATE TABLE IF NOT EXISTS u ()'"
+await "a failover" on $N2 "psql 'host=10.0.0.100 port=5000 user=app connect_timeout=12' -c 'SET statement_timeout = 3000' -c 'CREATE TABLE IF NOT EXISTS u ()'"
 
 check_coverage

@@ -32,13 +32,14 @@ pub(super) struct DaemonProcess {
 pub(super) struct Pids {
     pub(crate) daemon: Option<i32>,
     pub(super) guard: Option<i32>,
+    pub(super) proxy: Option<i32>,
     pub(crate) postmaster: Option<i32>,
 }
 
 impl Pids {
-    /// Whether all three processes run.
+    /// Whether all of them run.
     pub(super) fn is_complete(self) -> bool {
-        self.daemon.is_some() && self.guard.is_some() && self.postmaster.is_some()
+        self.daemon.is_some() && self.guard.is_some() && self.proxy.is_some() && self.postmaster.is_some()
     }
 }
 
@@ -187,12 +188,18 @@ impl DaemonProcess {
             .and_then(|child| i32::try_from(child.id()).ok())
     }
 
-    /// Process ids of this node's running daemon, guard and postmaster.
+    /// Process ids of this node's running daemon, guard, proxy and postmaster.
     pub(super) fn pids(&self) -> Pids {
-        let is_guard = |pid: &i32| arguments(*pid).get(1).is_some_and(|argument| argument == "guard");
+        let all = processes_of(&self.node.dir);
+        let helper = |name: &str| {
+            all.iter()
+                .copied()
+                .find(|pid| arguments(*pid).get(1).is_some_and(|argument| argument == name))
+        };
         Pids {
             daemon: self.daemon_pid(),
-            guard: processes_of(&self.node.dir).into_iter().find(is_guard),
+            guard: helper("guard"),
+            proxy: helper("proxy"),
             postmaster: postmaster(&self.node.data_dir()),
         }
     }

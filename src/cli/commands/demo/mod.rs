@@ -23,6 +23,7 @@ use crate::cli::{CliError, block_on, refused};
 use clap::Args;
 use daemons::Daemons;
 use matriarch_base::clock;
+use matriarch_base::tls::client::Verification;
 use matriarch_core::cluster::Moment;
 use screen::{Frame, Screen, say};
 use setup::Workspace;
@@ -86,14 +87,14 @@ async fn show(
         let mut config = tokio_postgres::Config::new();
         config
             .host(node.address.to_string())
-            .port(node.postgres)
+            .port(node.proxy)
             .user("postgres")
             .password(&node.secret)
             .dbname("postgres")
             .application_name("matriarch demo");
         (node.name.clone(), config)
     });
-    let writer = TestWriter::start(hosts.collect())?;
+    let writer = TestWriter::start(hosts.collect(), Verification::Anybody, None)?;
     let begun = clock::now();
     let mut has_formed = false;
     let mut system_id = None;

@@ -1,7 +1,7 @@
 //! The demo's output: instructions once, then a block rewritten in place, or plain lines without a terminal.
 
 use super::daemons::{DaemonProcess, Daemons, Pids};
-use super::setup::{DemoNode, Workspace};
+use super::setup::{DemoNode, Workspace, name_of};
 use super::status::{ClusterView, Member};
 use crate::cli::output::member_table::{Members, titled};
 use crate::cli::output::rows::Format;
@@ -46,7 +46,7 @@ impl Screen {
         let hosts: Vec<String> = workspace
             .nodes
             .iter()
-            .map(|node| format!("{}:{}", node.address, node.postgres))
+            .map(|node| format!("{}:{}", node.address, node.proxy))
             .collect();
         let exe = std::env::current_exe()
             .map_or_else(|_| "matriarch".to_owned(), |path| path.display().to_string());
@@ -70,8 +70,8 @@ impl Screen {
             "
 The three-node cluster is running. A client commits a row every few milliseconds into table demo.
 
-Connect to the current primary:
-  psql \"postgresql://postgres:{secret}@{}/postgres?target_session_attrs=read-write\"
+Connect to the current primary, through any of the proxies:
+  psql \"postgresql://postgres:{secret}@{}/postgres\"
 View the cluster in a browser:
   {rest}/ui
 Or from another terminal:
@@ -88,7 +88,7 @@ Simulate failures from another terminal; the commands below always show the curr
   Kill or stop its daemon:       the guard stops PostgreSQL when the 2 s lease expires, and another node is promoted.
                                  The demo restarts a killed daemon after 3 s, as systemd would.
   Kill its whole node:           another node is promoted, and the old primary rejoins as a replica.
-  Kill a replica:                writes are not affected.
+  Kill a replica:                writes continue, through another proxy if necessary.
 Ctrl-C stops everything and removes {}.
 ",
             hosts.join(","),
@@ -127,12 +127,13 @@ Ctrl-C stops everything and removes {}.
     /// Turns differences from the previous update into events.
     fn notice(&mut self, frame: &Frame<'_>) {
         if frame.writes.interruptions > self.interruptions
-            && let Some((ms, node)) = &frame.writes.last_interruption
+            && let Some((ms, port)) = &frame.writes.last_interruption
         {
             self.interruptions = frame.writes.interruptions;
             self.event(format!(
-                "writes were interrupted for {} s and resumed on {node}",
-                seconds(*ms)
+                "writes were interrupted for {} s and resumed on {}",
+                seconds(*ms),
+                name_of(*port)
             ));
         }
         // If no node answers, the last table remains the one to compare with.
@@ -239,18 +240,19 @@ fn suggestions(primary: Pids, replica: Pids) -> Vec<String> {
     let mut suggest = |what: &str, pids: &[Option<i32>], why: &str| {
         let known: Option<Vec<String>> = pids.iter().map(|pid| pid.map(|pid| pid.to_string())).collect();
         lines.push(match known {
-            Some(pids) => format!("  {:<34} # {why}", format!("{what} {}", pids.join(" "))),
-            None => format!("  {:<34} # {why}: not all processes are running", ""),
+            Some(pids) => format!("  {:<40} # {why}", format!("{what} {}", pids.join(" "))),
+            None => format!("  {:<40} # {why}: not all processes are running", ""),
         });
     };
     let Pids {
         daemon,
         guard,
+        proxy,
         postmaster,
     } = primary;
     suggest("kill -9", &[postmaster], "the primary's PostgreSQL");
     suggest("kill -9", &[daemon], "its daemon");
-    suggest("kill -9", &[daemon, guard, postmaster], "its whole node");
+    suggest("kill -9", &[daemon, guard, proxy, postmaster], "its whole node");
     suggest(
         "kill -STOP",
         &[daemon],
@@ -258,16 +260,17 @@ fn suggestions(primary: Pids, replica: Pids) -> Vec<String> {
     );
     suggest(
         "kill -9",
-        &[replica.daemon, replica.guard, replica.postmaster],
+        &[replica.daemon, replica.guard, replica.proxy, replica.postmaster],
         "a replica's whole node",
     );
     lines
 }
 
 fn writes_line(stats: &WriteStats) -> String {
-    let Some((_, node)) = &stats.last else {
+    let Some((_, port)) = stats.last else {
         return "  no row committed yet".to_owned();
     };
+    let node = name_of(port);
     let last_interruption = stats
         .last_interruption
         .as_ref()

@@ -14,6 +14,14 @@ use std::path::{Path, PathBuf};
 const SECRET_BYTES: usize = 9;
 const NODES: u16 = 3;
 const FIRST_POSTGRES: u16 = 5532;
+/// The first ports of the proxies, for writers and for readers.
+const FIRST_PROXY: u16 = 5540;
+const FIRST_READ_ONLY: u16 = 5550;
+
+/// The name of the node whose PostgreSQL has this port.
+pub(super) fn name_of(port: u16) -> String {
+    format!("node{}", port.saturating_sub(FIRST_POSTGRES) + 1)
+}
 
 /// Name, addresses and directory of one node.
 #[derive(Clone)]
@@ -22,7 +30,9 @@ pub(super) struct DemoNode {
     pub(crate) address: Ipv4Addr,
     pub(crate) dir: PathBuf,
     rest: u16,
-    pub(crate) postgres: u16,
+    postgres: u16,
+    pub(crate) proxy: u16,
+    read_only: u16,
     peer: u16,
     /// The password for everything in the demo. Without one, any user of this machine could run commands as ours.
     pub(crate) secret: String,
@@ -89,7 +99,10 @@ impl Workspace {
         let taken: Vec<String> = self
             .nodes
             .iter()
-            .flat_map(|node| [node.rest, node.postgres, node.peer].map(|port| (node.address, port)))
+            .flat_map(|node| {
+                [node.rest, node.postgres, node.proxy, node.read_only, node.peer]
+                    .map(|port| (node.address, port))
+            })
             .filter(|address| TcpListener::bind(address).is_err())
             .map(|(_, port)| port.to_string())
             .collect();
@@ -97,7 +110,7 @@ impl Workspace {
             return Ok(());
         }
         Err(refused!(
-            "the demo needs ports 8008-8010, 5532-5534 and 2222-2224; in use: {} \
+            "the demo needs ports 8008-8010, 5532-5534, 5540-5542, 5550-5552 and 2222-2224; in use: {} \
              (is another demo running?)",
             taken.join(", ")
         ))
@@ -125,6 +138,8 @@ impl Workspace {
             dir,
             rest,
             postgres,
+            proxy,
+            read_only,
             peer,
             secret,
         } = node;
@@ -186,6 +201,9 @@ postgresql:
     unix_socket_directories: '{dir}/socket'
     password_encryption: scram-sha-256
     shared_buffers: 32MB
+proxy:
+  rw: {address}:{proxy}
+  ro: {address}:{read_only}
 {backup}"
         )
     }
@@ -195,11 +213,13 @@ fn nodes(dir: &Path, address: Ipv4Addr) -> Vec<DemoNode> {
     let secret = crate::cli::secrets::secret(SECRET_BYTES);
     let node = |i| DemoNode {
         secret: secret.clone(),
-        name: format!("node{}", i + 1),
+        name: name_of(FIRST_POSTGRES + i),
         address,
         dir: dir.join(format!("node{}", i + 1)),
         rest: REST_PORT + i,
         postgres: FIRST_POSTGRES + i,
+        proxy: FIRST_PROXY + i,
+        read_only: FIRST_READ_ONLY + i,
         peer: PEER_PORT + i,
     };
     (0..NODES).map(node).collect()

@@ -78,13 +78,16 @@ pub struct Init {
 #[derive(Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Options for a new cluster")]
 struct NewCluster {
-    /// Enable the built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas
+    /// Enable the built-in proxy, which is the default: port 5000 connects to the primary, and port 5001 to the replicas
     #[arg(long)]
     proxy: bool,
-    /// Set up PgBouncer on port 6432 of every node, for transaction pooling; implies --proxy, and requires --clients as a CIDR
+    /// Omit the built-in proxy; clients then connect to PostgreSQL directly
+    #[arg(long, conflicts_with_all = ["proxy", "pgbouncer"])]
+    no_proxy: bool,
+    /// Set up PgBouncer on port 6432 of every node, for transaction pooling; requires --clients as a CIDR
     #[arg(long)]
     pgbouncer: bool,
-    /// Virtual IP that is assigned to the primary (with --pgbouncer: to any working node), such as 10.0.0.100/24; also added to the certificates
+    /// Virtual IP that is assigned to a working proxy (with --no-proxy: to the primary), such as 10.0.0.100/24; also added to the certificates
     #[arg(long, value_name = "ADDRESS/PREFIX", value_parser = parse_vip)]
     vip: Option<IpNet>,
     /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
@@ -247,7 +250,7 @@ impl Init {
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
             return Err(refused!(
-                "{} belongs to an existing cluster, but --proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict and the backup options apply only to a new one. \
+                "{} belongs to an existing cluster, but --no-proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict and the backup options apply only to a new one. \
                  Hint: a node that is added with --from inherits them; to change them, edit the node files on the nodes; \
                  `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
                 dir.display()
@@ -540,7 +543,7 @@ impl Init {
         } else {
             ("*", "\n  listen: '*'")
         };
-        let proxy = if self.new.proxy || self.new.pgbouncer {
+        let proxy = if !self.new.no_proxy {
             format!(
                 "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy:{proxy}\n"
             )
@@ -550,8 +553,10 @@ impl Init {
         let vip = self.new.vip.map_or_else(String::new, |vip| {
             let (holder, role) = if self.new.pgbouncer {
                 ("a node whose proxy and PgBouncer work", "  role: proxy\n")
-            } else {
+            } else if self.new.no_proxy {
                 ("the primary", "")
+            } else {
+                ("a node whose proxy works", "  role: proxy\n")
             };
             format!("\n# Virtual IP, assigned to {holder}.\nvip:\n  address: '{vip}'\n{role}")
         });

@@ -3,6 +3,7 @@
 //! Systems are measured one after another on this machine, from registries' packages: etcd from the distribution, Patroni
 //! from PyPI, both unpacked into the measurement's own temporary directory. Nothing of them is left behind.
 
+pub(crate) mod clients;
 pub(crate) mod partial;
 mod patroni;
 mod system;
@@ -100,7 +101,7 @@ async fn one(system: &mut System, fault: Fault, cell: &mut Cell) -> Result<(), E
     flows(ROWS_BEFORE).await?;
     let since = boot_ns();
     match fault {
-        Fault::Switchover => system.switch_over(old).await?,
+        Fault::Switchover => system.switch_over(old, usize::from(old == 0)).await?,
         Fault::Postmaster => system.kill_postmaster(old)?,
         Fault::Node => system.kill(old),
     }

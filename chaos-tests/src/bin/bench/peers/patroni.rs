@@ -298,6 +298,14 @@ impl Patroni {
         Ok(())
     }
 
+    /// Stops the agent, and waits for it.
+    pub(super) fn stop(&mut self, node: usize) {
+        if let Some(Running(agent)) = &mut self.agents[node] {
+            processes::send(agent.id().cast_signed(), nix::sys::signal::Signal::SIGTERM);
+            let _ = tokio::task::block_in_place(|| agent.wait());
+        }
+    }
+
     pub(super) fn kill(&mut self, node: usize) {
         assert!(
             processes::kill_all_of(&self.node_dir(node)) > 0,

@@ -203,7 +203,7 @@ impl System {
         members.len() == 3 && ready.count() == 2
     }
 
-    async fn run(&self, node: usize, statement: &str) -> Result<(), Error> {
+    pub(super) async fn run(&self, node: usize, statement: &str) -> Result<(), Error> {
         let config = Self::config(self.nodes()[node], POSTGRES_PORT);
         query(&config, statement).await.map(drop)
     }
@@ -233,9 +233,8 @@ impl System {
         Ok(rows.iter().map(counted).collect())
     }
 
-    /// Requests a switchover to any standby, and waits for the response.
-    pub(super) async fn switch_over(&self, from: usize) -> Result<(), Error> {
-        let to = (0..3).find(|node| *node != from).unwrap_or_default();
+    /// Requests a switchover, and waits for the response.
+    pub(super) async fn switch_over(&self, from: usize, to: usize) -> Result<(), Error> {
         let body = format!(
             r#"{{"leader": "node{}", "candidate": "node{}"}}"#,
             from + 1,
@@ -268,6 +267,14 @@ impl System {
         match &mut self.kind {
             Kind::Ours(cluster) => cluster.nodes[node].kill_all(),
             Kind::Patroni(patroni) => patroni.kill(node),
+        }
+    }
+
+    /// SIGTERM to the agent.
+    pub(super) fn stop(&mut self, node: usize) {
+        match &mut self.kind {
+            Kind::Ours(cluster) => cluster.nodes[node].terminate(),
+            Kind::Patroni(patroni) => patroni.stop(node),
         }
     }
 

@@ -1,8 +1,9 @@
 //! This node's lease of the proxies' virtual IP address, held only while its own proxy runs.
 
-use crate::vip::Hold;
+use super::Hold;
 use matriarch_core::cluster::{Moment, VipStatus};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
 
 /// Time without a failure before the address is requested, ms. A response takes at most half of this, so that one to a
 /// report from before a failure is not taken for one from after it.
@@ -12,6 +13,7 @@ const STABLE_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub struct VipLease {
     inner: Mutex<Inner>,
+    changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -21,6 +23,7 @@ struct Inner {
     /// When its proxy was last found not to run.
     failed_at: Option<Moment>,
     wants: bool,
+    is_withdrawn: bool,
 }
 
 impl VipLease {
@@ -50,9 +53,33 @@ impl VipLease {
     /// Applies a grant of `ttl_ms`, counted from when the report was sent.
     pub fn accept(&self, ttl_ms: u64, sent_at: Moment) {
         let mut inner = self.lock();
-        if inner.wants {
+        if inner.wants && !inner.is_withdrawn {
+            if inner.until <= sent_at {
+                self.changed.send_replace(());
+            }
             inner.until = inner.until.max(sent_at.plus(ttl_ms));
         }
+    }
+
+    /// Lets the leader give the address to another member at once, and for as long as this daemon runs. The last grant remains.
+    pub fn withdraw(&self) {
+        self.lock().is_withdrawn = true;
+    }
+
+    /// Whether this node reports that it cannot have the address, even while it has it.
+    pub fn is_withdrawn(&self) -> bool {
+        self.lock().is_withdrawn
+    }
+
+    /// Ends the last grant.
+    pub fn end(&self) {
+        self.lock().until = Moment(0);
+        self.changed.send_replace(());
+    }
+
+    /// Notifies of a lease that begins, or is ended.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// Until when this node may hold the address.

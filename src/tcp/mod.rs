@@ -1,0 +1,6 @@
+//! Acts on this machine's TCP connections through the kernel, whichever process owns them.
+
+pub mod connections;
+pub mod handshakes;
+mod netlink;
+pub mod segments;

@@ -1,0 +1,119 @@
+//! Passes the proxies' virtual IP to another member before this daemon stops.
+//!
+//! ```text
+//!   here:       new connections wait, sessions end | the rest is reset | offered          | removed
+//!   successor:                                                           added, announced, waiting clients woken
+//! ```
+
+use super::lease::VipLease;
+use super::{Hold, warn_of_failed_reset};
+use crate::tcp::{connections, handshakes};
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{Facts, PeerMessage};
+use matriarch_core::decide::vip::successors;
+use matriarch_raft::Group;
+use matriarch_watch::Latest;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// How long transactions may take to end. New connections wait meanwhile.
+const DRAIN: Duration = Duration::from_millis(350);
+/// How long the address stays for a successor to take it.
+const OFFER: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(10);
+
+/// What a handover acts on.
+pub struct Handover {
+    /// The virtual IP.
+    pub address: IpAddr,
+    /// This node's lease of it.
+    pub lease: Arc<VipLease>,
+    /// Whether this machine has it.
+    pub hold: watch::Receiver<Hold>,
+    /// For the members' reports.
+    pub facts: watch::Receiver<Option<Arc<Facts>>>,
+    /// Reaches the members.
+    pub group: Group,
+    /// Has this node's report sent at once.
+    pub urgent: watch::Sender<u64>,
+    /// Receives the address whose sessions the proxy is to end.
+    pub leaving: watch::Sender<Option<IpAddr>>,
+    /// Notified when another member reports as the holder.
+    pub other_holder: watch::Receiver<()>,
+}
+
+impl Handover {
+    /// Gives the address up for good, unless this node has it and no other could take it.
+    pub async fn leave_if_replaceable(&mut self) {
+        if self.hold.latest() != Hold::Here || !self.successors().is_empty() {
+            self.leave().await;
+        }
+    }
+
+    /// Gives the address up for good.
+    pub async fn leave(&mut self) {
+        if self.hold.latest() != Hold::Here || self.lease.is_withdrawn() {
+            self.withdraw();
+            return self.lease.end();
+        }
+        tracing::info!("handing over the virtual IP {}", self.address);
+        let unanswered = handshakes::suspend(self.address).await.inspect_err(|why| {
+            tracing::warn!(
+                "vip: could not delay new connections during the handover: {why}; some may fail. Hint: this needs Linux 5.12 with nftables"
+            );
+        });
+        self.leaving.send_replace(Some(self.address));
+        let open = async || connections::at_address(self.address).await.unwrap_or_default();
+        let drained = async {
+            while !open().await.is_empty() {
+                sleep(POLL).await;
+            }
+        };
+        let _ = timeout(DRAIN, drained).await;
+        if let Err(why) = connections::reset(open().await).await {
+            warn_of_failed_reset(self.address, &why);
+        }
+        self.other_holder.mark_unchanged();
+        self.withdraw();
+        let _ = timeout(OFFER, self.offer()).await;
+        self.lease.end();
+        while self.hold.latest() == Hold::Here
+            && matches!(timeout(OFFER, self.hold.changed()).await, Ok(Ok(())))
+        {}
+        tokio::task::spawn_blocking(|| drop(unanswered));
+    }
+
+    fn withdraw(&self) {
+        self.lease.withdraw();
+        self.urgent.send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// The Raft IDs of the members that could take the address.
+    fn successors(&self) -> Vec<u64> {
+        let ids = |facts: Arc<Facts>| {
+            successors(&facts.me, &facts.members)
+                .map(|it| it.info.raft_id)
+                .collect()
+        };
+        self.facts.latest().map(ids).unwrap_or_default()
+    }
+
+    /// Asks the successors for reports until one has the address: the leader grants it in its response.
+    async fn offer(&mut self) {
+        let successors = self.successors();
+        let mut requests = JoinSet::new();
+        while !successors.is_empty() && timeout(POLL, self.other_holder.changed()).await.is_err() {
+            for id in successors.iter().copied() {
+                let group = self.group.clone();
+                let message = envelope::seal(Kind::Message, &PeerMessage::RequestReport);
+                requests.spawn(async move { group.ask(id, message, OFFER).await });
+            }
+        }
+        // A request that is dropped would close its connection.
+        requests.detach_all();
+    }
+}
