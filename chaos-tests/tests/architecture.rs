@@ -97,6 +97,29 @@ fn decisions_are_pure() {
 }
 
 #[test]
+fn no_statement_reads_the_view_that_every_role_can_lock() {
+    let is_source = |file: &PathBuf| file.extension().is_some_and(|end| end == "rs" || end == "sql");
+    let reads = |file: &PathBuf| {
+        let text = std::fs::read_to_string(file)
+            .expect("a source file")
+            .replace("pg_catalog.", "");
+        ["FROM", "JOIN", ","]
+            .iter()
+            .any(|word| text.contains(&format!("{word} pg_settings")))
+    };
+    let wrong = Vec::from_iter(
+        files(&root().join("src"))
+            .into_iter()
+            .filter(is_source)
+            .filter(reads),
+    );
+    assert!(
+        wrong.is_empty(),
+        "use pg_show_all_settings() instead of pg_settings in {wrong:?}"
+    );
+}
+
+#[test]
 fn modules_use_only_lower_layers() {
     check_layers("src/", MAIN_LAYERS);
     check_layers("src/core/", CORE_LAYERS);

@@ -22,7 +22,7 @@ pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_t
     SELECT pg_catalog.set_config('transaction_timeout', '0', false) WHERE pg_catalog.current_setting('transaction_timeout', true) <> '0'";
 
 /// Undoes whatever else the owner of the session's database has set, including parameters that this table does not know.
-pub const IGNORE_DATABASE_SETTINGS: &str = "SELECT pg_catalog.set_config(name, boot_val, false) FROM pg_catalog.pg_settings \
+pub const IGNORE_DATABASE_SETTINGS: &str = "SELECT pg_catalog.set_config(name, boot_val, false) FROM pg_catalog.pg_show_all_settings() \
     WHERE EXISTS (SELECT FROM pg_catalog.pg_db_role_setting WHERE setrole = 0) AND source = 'database' AND context = 'user' \
     AND name NOT IN ('synchronous_commit', 'password_encryption', 'lc_monetary')";
 

@@ -1,20 +1,22 @@
-//! Refuses a PREPARE TRANSACTION whose locks would leave the shared lock table without room for sessions.
+//! Refuses a PREPARE TRANSACTION whose locks might not fit into a lock table, on this server or on a promoted standby.
 //!
-//! A full table fails every login. The daemon terminates a session that fills it, but nobody except its transaction manager may end a
-//! prepared transaction, and its locks return with every restart and on every promoted standby. A refusal is an ordinary outcome of the
-//! first phase.
+//! A full table fails every login, or the end of recovery. The daemon terminates a session that fills it, but nobody except its transaction
+//! manager may end a prepared transaction, and its locks return with every restart. A refusal is an ordinary outcome of the first phase.
 
 use crate::{Pointer, major_version};
-use core::ffi::{c_char, c_int};
+use core::ffi::{CStr, c_char, c_int, c_long};
 use core::ptr::null;
 
 const ACCESS_SHARE_LOCK: c_int = 1;
+const XACT_SERIALIZABLE: c_int = 3;
 /// `MAKE_SQLSTATE` of 53200, with which PostgreSQL reports a full table.
 const OUT_OF_MEMORY: c_int = 5 | 3 << 6 | 2 << 12;
-/// No catalog has this OID, so the locks on its objects conflict with nothing.
+/// Every transaction first takes a *marker*: a lock on an object of this catalog, which does not exist. So of two that are prepared at the
+/// same time, at least one counts the other. The object's number is that of the predicate locks which recovery will take again; the table
+/// can have fewer by then.
 const NO_CATALOG: u32 = 0;
-/// Every transaction locks this object before it counts. Of two that are prepared at the same time, at least one counts the other.
-const MARKER: u32 = 0;
+const OWN_PREDICATE_LOCKS: &CStr = c"SELECT FROM pg_catalog.pg_lock_status() \
+    WHERE mode OPERATOR(pg_catalog.=) 'SIReadLock' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
 /// `LockInstanceData`. Version 14 added `waitStart`.
 #[repr(C)]
@@ -26,7 +28,6 @@ struct Lock<WaitStart> {
     /// Zero for a prepared transaction.
     pid: c_int,
     leader: c_int,
-    /// The lock enters the table only after the check.
     is_fast_path: bool,
 }
 
@@ -40,7 +41,12 @@ struct Locks {
 unsafe extern "C" {
     fn GetLockStatusData() -> *const Locks;
     fn LockSharedObject(catalog: u32, object: u32, part: u16, mode: c_int);
-    fn UnlockSharedObject(catalog: u32, object: u32, part: u16, mode: c_int);
+    fn GetTransactionSnapshot() -> Pointer;
+    fn PopActiveSnapshot();
+    fn PushActiveSnapshot(snapshot: Pointer);
+    fn SPI_connect() -> c_int;
+    fn SPI_execute(statement: *const c_char, is_read_only: bool, limit: c_long) -> c_int;
+    fn SPI_finish() -> c_int;
     fn errstart(level: c_int, domain: *const c_char) -> bool;
     fn errcode(code: c_int) -> c_int;
     fn errmsg_internal(format: *const c_char, ...) -> c_int;
@@ -49,14 +55,11 @@ unsafe extern "C" {
 
     static MaxBackends: c_int;
     static max_locks_per_xact: c_int;
+    static max_predicate_locks_per_xact: c_int;
     static max_prepared_xacts: c_int;
-}
-
-/// What the transactions take that are prepared or about to be.
-struct Usage {
-    /// One for each lock, and one for each locked object.
-    entries: usize,
-    fast_path_locks: usize,
+    static mut FirstSnapshotSet: bool;
+    static mut SPI_processed: u64;
+    static mut XactIsoLevel: c_int;
 }
 
 /// Moves the wanted items to the front, and returns their number.
@@ -71,62 +74,78 @@ fn partition<T>(items: &mut [T], is_wanted: impl Fn(&T) -> bool) -> usize {
     count
 }
 
-unsafe fn usage<WaitStart>(all: &Locks) -> Usage {
+/// The setting whose limit the transactions exceed that are prepared or about to be.
+///
+/// They may take three quarters of what PostgreSQL allocates at its start. For ordinary locks that is only half of the nominal size before
+/// version 19, and earlier locks may have taken the memory for the rest. Each lock and each locked object has an entry there.
+unsafe fn exceeded<WaitStart>(all: &Locks) -> Option<&'static CStr> {
+    let limit =
+        |share: c_int| unsafe { share as usize * (MaxBackends + max_prepared_xacts) as usize / 4 * 3 };
+    let (limit, predicate_limit) =
+        unsafe { (limit(max_locks_per_xact), limit(max_predicate_locks_per_xact)) };
     let all =
         unsafe { core::slice::from_raw_parts_mut(all.first.cast::<Lock<WaitStart>>(), all.count as usize) };
-    let markers = partition(all, |lock| matches!(lock.object, [0, NO_CATALOG, MARKER, _]));
+    let markers = partition(all, |lock| matches!(lock.object, [0, NO_CATALOG, ..]));
     let (markers, others) = all.split_at_mut(markers);
+    if markers
+        .iter()
+        .map(
+            |Lock {
+                 object: [_, _, count, _],
+                 ..
+             }| *count as usize,
+        )
+        .sum::<usize>()
+        > predicate_limit
+    {
+        return Some(c"max_pred_locks_per_transaction");
+    }
     markers.sort_unstable_by_key(|marker| marker.pid);
-    let count = partition(others, |lock| {
-        lock.pid == 0
-            || markers
-                .binary_search_by_key(&lock.pid, |marker| marker.pid)
-                .is_ok()
-    });
+    let has_marker = |pid: &c_int| markers.binary_search_by_key(pid, |marker| marker.pid).is_ok();
+    let count = partition(others, |lock| lock.pid == 0 || has_marker(&lock.pid));
+    if 2 * count <= limit {
+        return None;
+    }
     let (locks, _) = others.split_at_mut(count);
     locks.sort_unstable_by_key(|lock| lock.object);
-    Usage {
-        entries: count + locks.chunk_by(|one, next| one.object == next.object).count(),
-        fast_path_locks: locks.iter().filter(|lock| lock.is_fast_path).count(),
+    let objects = locks.chunk_by(|one, next| one.object == next.object).count();
+    (count + objects > limit).then_some(c"max_locks_per_transaction")
+}
+
+unsafe fn own_predicate_locks() -> u32 {
+    unsafe {
+        if XactIsoLevel != XACT_SERIALIZABLE || !FirstSnapshotSet {
+            return 0;
+        }
+        PushActiveSnapshot(GetTransactionSnapshot());
+        SPI_connect();
+        SPI_execute(OWN_PREDICATE_LOCKS.as_ptr(), true, 0);
+        let count = SPI_processed as u32;
+        SPI_finish();
+        PopActiveSnapshot();
+        count
     }
 }
 
 /// Returns if the current transaction may be prepared, and raises an error otherwise.
 pub(crate) unsafe fn check() {
     unsafe {
-        let share = max_locks_per_xact as usize;
-        let of_sessions = share * MaxBackends as usize;
-        // Every PostgreSQL server with these settings has room for that. So has a standby that holds the exclusive locks twice while
-        // it is promoted.
-        let limit = 2 * (share * max_prepared_xacts as usize + of_sessions / 4 * 3);
-        let major = major_version();
-        LockSharedObject(NO_CATALOG, MARKER, 0, ACCESS_SHARE_LOCK);
+        LockSharedObject(NO_CATALOG, own_predicate_locks(), 0, ACCESS_SHARE_LOCK);
         let all = &*GetLockStatusData();
-        let usage = if major == 13 {
-            usage::<()>(all)
-        } else {
-            usage::<i64>(all)
+        // The second value is that of `ERROR`.
+        let (Some(setting), level) = (match major_version() {
+            13 => (exceeded::<()>(all), 20),
+            _ => (exceeded::<i64>(all), 21),
+        }) else {
+            return;
         };
-        if usage.entries > limit {
-            // `ERROR`.
-            errstart(if major == 13 { 20 } else { 21 }, null());
-            errcode(OUT_OF_MEMORY);
-            errmsg_internal(c"prepared transactions would hold too much of the shared lock table".as_ptr());
-            errhint(
-                c"End other prepared transactions, take fewer locks, or raise max_locks_per_transaction."
-                    .as_ptr(),
-            );
-            errfinish(c"matriarch".as_ptr(), 0, null());
-        }
-        // Before version 19, half of the table is allocated on demand, from memory that earlier locks may have taken for good.
-        if usage.entries > limit / 4 {
-            let room = 1..=(of_sessions / 8 + usage.fast_path_locks) as u32;
-            for object in room.clone() {
-                LockSharedObject(NO_CATALOG, object, 0, ACCESS_SHARE_LOCK);
-            }
-            for object in room {
-                UnlockSharedObject(NO_CATALOG, object, 0, ACCESS_SHARE_LOCK);
-            }
-        }
+        errstart(level, null());
+        errcode(OUT_OF_MEMORY);
+        errmsg_internal(c"prepared transactions would hold too much of a shared lock table".as_ptr());
+        errhint(
+            c"End other prepared transactions, take fewer locks, or raise %s.".as_ptr(),
+            setting.as_ptr(),
+        );
+        errfinish(c"matriarch".as_ptr(), 0, null());
     }
 }

@@ -48,7 +48,7 @@ const RULES: &str = include_str!("hba.sql");
 const FOR_LOGINS: &str = "SET plan_cache_mode = force_generic_plan";
 /// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too.
 const PLACEHOLDERS: &str = "SELECT 'parameter ' || name, 'SET ' || name FROM pg_file_settings WHERE strpos(name, '.') > 0 \
-    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") FROM pg_settings)";
+    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") FROM pg_catalog.pg_show_all_settings())";
 const OBJECTS: &str = include_str!("objects.sql");
 /// A database with this many objects to read is not judged.
 const MAX_OBJECTS: u16 = 20_000;

@@ -21,8 +21,13 @@ async fn a_drill_uses_the_proxy_if_pgbouncer_admits_only_the_applications() {
     if generated::pgbouncer_binary().is_none() {
         return skipped!("{}", generated::NO_PGBOUNCER);
     }
-    let patient = |file: &mut Value| file["bootstrap"]["dcs"]["ttl"] = json!(6);
-    let mut cluster = generated::cluster(3, "--pgbouncer --clients 10.1.0.0/16", patient).await;
+    let edit = |file: &mut Value| {
+        file["bootstrap"]["dcs"]["ttl"] = json!(6);
+        // On the loopback interface, a member's connections do not come from its own address.
+        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        rules.push(json!("hostssl all all 127.0.0.1/32 scram-sha-256"));
+    };
+    let mut cluster = generated::cluster(3, "--pgbouncer --clients 10.1.0.0/16", edit).await;
     cluster.nodes.iter_mut().for_each(Node::start);
     let primary = cluster.await_converged(STARTUP_S).await;
     await_healthy(&cluster, primary).await;

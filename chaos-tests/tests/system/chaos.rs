@@ -405,7 +405,7 @@ async fn a_blocked_client_is_reported(production: &Production) {
         )
         .await
         .unwrap();
-    let hanging = application.stop(&[], Duration::ZERO).await.hanging;
+    let hanging = application.stop(Duration::ZERO).await.hanging;
     let expected = "the proxy at the virtual IP with keepalives still waits";
     assert!(
         hanging.iter().any(|message| message.contains(expected)),

@@ -62,7 +62,7 @@ SELECT coalesce(json_agg(name), '[]')
 FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
     SELECT probin FROM pg_proc
     UNION SELECT btrim(regexp_split_to_table(list, ','), ' ' || chr(34)) FROM (
-      SELECT setting FROM pg_settings WHERE name = 'archive_library' UNION {session}
+      SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'archive_library' UNION {session}
       UNION SELECT substring(unnest(setconfig) FROM '^session_preload_libraries=(.*)') FROM pg_db_role_setting) AS lists (list)
   ) AS named (library) WHERE library <> '') AS used,
   concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path

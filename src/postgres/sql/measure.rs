@@ -26,7 +26,7 @@ SELECT json_build_object(
   'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE name IS NOT NULL AND sourcefile LIKE '%/postgresql.auto.conf'),
   'included', (SELECT coalesce(json_object_agg(name, setting ORDER BY seqno), '{}') FROM settings
     WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/postgresql.auto.conf' AND sourcefile <> current_setting('config_file')),
-  'archive', (SELECT json_object_agg(name, setting) FROM pg_settings WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
+  'archive', (SELECT json_object_agg(name, setting) FROM pg_catalog.pg_show_all_settings() WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
   'hba_error', (SELECT format('line %s: %s', line_number, rtrim(split_part(split_part(error, chr(34), 1), ':', 1)))
     FROM pg_hba_file_rules WHERE error IS NOT NULL AND error NOT LIKE '%cannot match because%' LIMIT 1),
   'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),

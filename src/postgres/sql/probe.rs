@@ -68,14 +68,14 @@ LEFT JOIN LATERAL (SELECT pid, wait_event_type, wait_event FROM pg_catalog.pg_st
 /// of a setting is read from the files only if one is pending. The role that runs this may have its own
 /// `synchronous_commit`, which hides the server's; then the files are read.
 pub(super) const LOADED: &str = "
-SELECT coalesce((SELECT setting FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'
+SELECT coalesce((SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'synchronous_commit'
     AND source IN ('default', 'environment variable', 'configuration file', 'command line', 'override')),
   (SELECT setting FROM pg_catalog.pg_file_settings WHERE name = 'synchronous_commit' AND applied
     ORDER BY seqno DESC LIMIT 1), 'on') AS commits,
   coalesce(json_agg(json_build_array(name, pg_catalog.current_setting(name), coalesce(
     (SELECT f.setting FROM pg_catalog.pg_file_settings f WHERE f.name = g.name ORDER BY f.seqno DESC LIMIT 1),
     g.boot_val)) ORDER BY name COLLATE \"C\"), '[]')::text AS pending_restart
-FROM pg_catalog.pg_settings g WHERE pending_restart";
+FROM pg_catalog.pg_show_all_settings() g WHERE pending_restart";
 
 /// A setting that waits for a restart: its name, its current value and its value after the restart.
 pub(super) type Pending = (String, String, String);

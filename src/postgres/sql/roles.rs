@@ -74,7 +74,7 @@ impl Postgres {
 /// Whether the server hashes passwords with MD5, whatever the owner of the session's database has set.
 const USES_MD5: &str = "SELECT lower(CASE source WHEN 'database' THEN coalesce((SELECT file.setting FROM pg_file_settings file \
     WHERE lower(file.name COLLATE \"C\") = found.name AND error IS NULL ORDER BY seqno DESC LIMIT 1), boot_val) ELSE setting END COLLATE \"C\") <> 'scram-sha-256' \
-    FROM pg_settings found WHERE name = 'password_encryption'";
+    FROM pg_catalog.pg_show_all_settings() found WHERE name = 'password_encryption'";
 
 async fn ensure(
     client: &Connection,

@@ -246,7 +246,8 @@ impl Session {
 
     /// The values of these numeric parameters; those that the server does not know are left out.
     pub async fn numbers(&self, names: &[&str]) -> Result<BTreeMap<String, u64>, PostgresError> {
-        const VALUES: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY($1::text[])";
+        const VALUES: &str =
+            "SELECT name, setting FROM pg_catalog.pg_show_all_settings() WHERE name = ANY($1::text[])";
         let rows = self
             .connections
             .rows("read the server parameters", VALUES, &[&names])

@@ -74,7 +74,7 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Note,
         in_place: true,
-        query: "SELECT current_setting(name) FROM pg_settings WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
+        query: "SELECT current_setting(name) FROM pg_catalog.pg_show_all_settings() WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
         sentence: "recovery_min_apply_delay is {}; the upgrade brings this delayed standby up to date, and an in-place \
          upgrade reinitializes it",
     },
@@ -87,7 +87,7 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Block,
         in_place: false,
-        query: "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
+        query: "SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'wal_level' AND setting <> 'logical'",
         sentence: "wal_level is {}, but must be logical. Hint: run `matriarch edit-config -s \
          postgresql.parameters.wal_level=logical`, then `matriarch restart --rolling`",
     },
@@ -103,7 +103,7 @@ const OF_SERVER: [Check; 15] = [
         weight: Severity::Stop,
         in_place: false,
         query: "SELECT item FROM pg_db_role_setting, unnest(setconfig) AS item WHERE setrole IN (0, 10) \
-            AND item ~* '^(array_nulls=(f|n|of|0)|xmloption=d)' UNION SELECT name || '=' || setting FROM pg_settings \
+            AND item ~* '^(array_nulls=(f|n|of|0)|xmloption=d)' UNION SELECT name || '=' || setting FROM pg_catalog.pg_show_all_settings() \
             WHERE (name, setting) IN (('array_nulls', 'off'), ('xmloption', 'document'))",
         sentence: "the setting {} changes how replicated values are read. Hint: set it only for the roles that need it, or use --in-place",
     },
@@ -120,7 +120,7 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Note,
         in_place: false,
-        query: "SELECT setting FROM pg_settings WHERE name = 'shared_preload_libraries' AND setting <> ''",
+        query: "SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'shared_preload_libraries' AND setting <> ''",
         sentence: "the libraries {} are loaded only by the version that clients use, so their background workers run once. Jobs that \
             change the schema, such as partition maintenance, fail until `matriarch upgrade finish`",
     },
@@ -161,7 +161,7 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Note,
         in_place: true,
-        query: "SELECT setting FROM pg_settings WHERE name = 'archive_mode' AND setting <> 'off' AND current_setting('archive_command') <> '/bin/true'",
+        query: "SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'archive_mode' AND setting <> 'off' AND current_setting('archive_command') <> '/bin/true'",
         sentence: "archive_mode is {}: an earlier backup cannot be recovered past a cutover or rollback. Hint: unless the node files have a backup section, take \
             a base backup immediately after each",
     },
@@ -351,7 +351,7 @@ const FOLLOWERS: &str = "SELECT application_name FROM pg_stat_replication JOIN p
      WHERE datid IS NULL AND pg_stat_replication.state NOT IN ('backup', 'startup') AND application_name NOT LIKE '% (far)'";
 const LIBRARIES: &str = "SELECT probin FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384 \
      UNION SELECT btrim(unnest(string_to_array(setting, ',')), ' \"') \
-     FROM (SELECT setting FROM pg_settings WHERE name = 'shared_preload_libraries' UNION {session}) AS lists";
+     FROM (SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'shared_preload_libraries' UNION {session}) AS lists";
 /// What pg_upgrade takes for a database, ms: it restores the schema, object by object. Rounded up from `make bench-upgrade`.
 const UPGRADE_MS: &str = "SELECT 1000 + 3 * (SELECT count(*) FROM pg_class WHERE oid >= 16384) \
      + (SELECT count(*) FROM pg_proc WHERE oid >= 16384) + (SELECT count(*) / 4 FROM pg_largeobject_metadata)";

@@ -2,7 +2,7 @@
 UNION ALL SELECT 'role', '', '' WHERE pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) 'none'
 UNION ALL (
     WITH settings AS (
-        SELECT name, setting, reset_val, source, context FROM pg_catalog.pg_settings
+        SELECT name, setting, reset_val, source, context FROM pg_catalog.pg_show_all_settings()
         WHERE name OPERATOR(pg_catalog.<>) ALL ('{transaction_isolation, transaction_read_only, transaction_deferrable}'))
     SELECT 'setting', name, setting FROM settings WHERE source OPERATOR(pg_catalog.=) 'session'
     UNION ALL SELECT 'defaults', '', pg_catalog.json_object_agg(name, reset_val)::pg_catalog.text FROM settings

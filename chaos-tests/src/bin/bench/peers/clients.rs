@@ -11,14 +11,13 @@ use matriarch_chaos::chaos::Error;
 use matriarch_chaos::chaos::availability::await_proven;
 use matriarch_chaos::chaos::network;
 use matriarch_chaos::chaos::production::VIRTUAL_IP;
-use matriarch_chaos::chaos::testbed::{Testbed, Tool, in_testbed};
+use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool};
+use matriarch_chaos::generated;
 use matriarch_chaos::third_party::{Running, program};
-use matriarch_chaos::{Options, generated};
 use matriarch_core::cluster::{ClientTls, Endpoint};
 use matriarch_core::connect::{Route, Selection};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// A client that has not committed this long after the event hangs. That is twice Patroni's shortest `ttl`.
 const LIMIT: Duration = Duration::from_secs(40);
@@ -75,21 +74,9 @@ pub(crate) fn measure(trials: usize, only: &str, has_peer: bool) -> Result<Strin
 }
 
 fn column(programs: Option<&Programs>, trials: usize, only: &str) -> Result<Vec<String>, Error> {
-    let mut result = Err("this machine cannot inject the faults".into());
-    in_testbed(
-        Options::synchronous("quorum"),
-        "clients",
-        Some(Tool::Nft),
-        async |testbed| {
-            let mut terminate = signal(SignalKind::terminate()).expect("a signal handler");
-            result = tokio::select! {
-                cells = Box::pin(cells(testbed, programs, trials, only)) => cells,
-                _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
-                _ = terminate.recv() => Err("interrupted".into()),
-            };
-        },
-    );
-    result
+    super::in_testbed(Profile::Bare, Tool::Nft, async |testbed| {
+        cells(testbed, programs, trials, only).await
+    })
 }
 
 async fn cells(

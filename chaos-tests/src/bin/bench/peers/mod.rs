@@ -10,11 +10,13 @@ mod system;
 
 use matriarch_base::clock::boot_ns;
 use matriarch_chaos::chaos::Error;
-use matriarch_chaos::oracle;
+use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool, in_testbed_with};
 use matriarch_chaos::writer::Write;
+use matriarch_chaos::{Options, oracle};
 use patroni::Timings;
 use std::time::Duration;
 use system::System;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Rows to commit before a fault.
 const ROWS_BEFORE: usize = 200;
@@ -22,6 +24,28 @@ const ROWS_BEFORE: usize = 200;
 const SETTLE: Duration = Duration::from_secs(2);
 /// Patroni's lease is 30 s; what takes three times as long has failed.
 const DEADLINE_S: u64 = 120;
+
+/// Runs a measurement in a testbed with quorum commit, until it ends or is interrupted.
+fn in_testbed<T: Send>(
+    profile: Profile,
+    tool: Tool,
+    measure: impl AsyncFnOnce(&mut Testbed) -> Result<T, Error> + Send,
+) -> Result<T, Error> {
+    let options = Options {
+        synchronous_mode: Some("quorum"),
+        ..Options::default()
+    };
+    let mut result = Err("this machine cannot inject the faults".into());
+    in_testbed_with(profile, options, "the benchmark", Some(tool), async |testbed| {
+        let mut terminate = signal(SignalKind::terminate()).expect("a signal handler");
+        result = tokio::select! {
+            measured = Box::pin(measure(testbed)) => measured,
+            _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
+            _ = terminate.recv() => Err("interrupted".into()),
+        };
+    });
+    result
+}
 
 /// What is done to the primary.
 #[derive(Clone, Copy)]

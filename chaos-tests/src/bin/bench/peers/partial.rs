@@ -7,14 +7,12 @@ use super::patroni::{self, Patroni, Programs, Timings};
 use super::system::{System, until};
 use crate::{seconds, spread};
 use matriarch_base::clock::boot_ns;
-use matriarch_chaos::Options;
 use matriarch_chaos::chaos::availability::{Client, await_proven};
 use matriarch_chaos::chaos::fault::Fault;
 use matriarch_chaos::chaos::network::CLIENT_INTERFACE;
-use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool, in_testbed_with};
+use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool};
 use matriarch_chaos::chaos::{Error, inject_gray};
 use std::net::Ipv4Addr;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Each fault, and the seconds for which it lasts unless the primary is replaced. That is twice Patroni's default `ttl` if it should be.
 const FAULTS: [(Fault, u64); 5] = [
@@ -53,26 +51,9 @@ fn column(programs: Option<&Programs>, trials: usize) -> Result<Vec<String>, Err
         },
         |_| Profile::Bare,
     );
-    let options = Options {
-        synchronous_mode: Some("quorum"),
-        ..Options::default()
-    };
-    let mut result = Err("this machine cannot inject the faults".into());
-    in_testbed_with(
-        profile,
-        options,
-        "partial failures",
-        Some(Tool::Disk),
-        async |testbed| {
-            let mut terminate = signal(SignalKind::terminate()).expect("a signal handler");
-            result = tokio::select! {
-                cells = cells(testbed, programs, trials) => cells,
-                _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
-                _ = terminate.recv() => Err("interrupted".into()),
-            };
-        },
-    );
-    result
+    super::in_testbed(profile, Tool::Disk, async |testbed| {
+        cells(testbed, programs, trials).await
+    })
 }
 
 async fn cells(
