@@ -105,6 +105,7 @@ lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --all-features --locked -- -D warnings
 	cargo test --workspace --test architecture --locked
+	.ci/lint-scripts
 	@if ! cargo deny --version >/dev/null 2>&1; then \
 	  echo "cargo-deny is not installed: skipping the license and advisory checks. Hint: cargo install cargo-deny"; \
 	elif cargo deny fetch db; then cargo deny --locked check; \

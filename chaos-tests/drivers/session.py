@@ -10,7 +10,7 @@ def serve(connect, words):
         word = line.strip()
         try:
             answer = words[word](connection)
-        except Exception as error:  # Drivers have no common class for the end of a session.
+        except Exception as error:  # noqa: BLE001 - Drivers have no common class for the end of a session.
             origin = getattr(error, "orig", None) or error.__cause__ or error
             code = getattr(origin, "sqlstate", None) or getattr(origin, "pgcode", None) or "-"
             print(f"ended {code} {type(error).__name__}: {error}".replace("\n", " "), flush=True)

@@ -15,7 +15,8 @@ settings.configure(DATABASES={"default": {
 }}, USE_TZ=True)
 django.setup()
 
-from django.db import connection as default, transaction  # noqa: E402
+from django.db import connection as default
+from django.db import transaction
 
 
 def run(connection, text, *parameters):

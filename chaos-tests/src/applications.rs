@@ -90,6 +90,7 @@ impl Applications {
                         .or_default()
                         .push((boot_ns(), outcome.to_owned()));
                 }
+                let _ = child.wait().await;
             });
         }
         Ok(Self {

@@ -96,8 +96,12 @@ impl Node {
             .take_if(|child| !matches!(child.try_wait(), Ok(None)));
         if file.exists() && self.pgbouncer.is_none() {
             let binary = generated::pgbouncer_binary().expect(generated::NO_PGBOUNCER);
-            // A host's prefix changes the user itself.
-            let user = crate::cluster::postgres_ids().filter(|_| self.host.is_none());
+            let changes_user = self
+                .host
+                .iter()
+                .flat_map(|host| host.prefix())
+                .any(|word| word == "setpriv");
+            let user = crate::cluster::postgres_ids().filter(|_| !changes_user);
             let log = self.dir.with_extension("pgbouncer.log");
             self.pgbouncer = Some(self.spawn(&binary, user.map(|_| "--user=postgres"), &file, &log));
         }

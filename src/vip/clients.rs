@@ -115,7 +115,7 @@ impl Clients {
         let mut listings = tokio::time::interval(LIST_EVERY);
         listings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut warning = WarnOnce::default();
-        if !inherited.is_empty() {
+        if !inherited.is_empty() && segments.is_some() {
             tracing::info!(
                 "waking {} connections to the former holder of the virtual IP",
                 inherited.len()

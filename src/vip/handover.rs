@@ -24,6 +24,8 @@ use tokio::time::{sleep, timeout};
 const DRAIN: Duration = Duration::from_millis(350);
 /// How long the address stays for a successor to take it.
 const OFFER: Duration = Duration::from_millis(500);
+/// How long a primary serves on afterward. All clients log in again at once, and its stop would fail the logins that are in progress.
+const RECONNECT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(10);
 
 /// What a handover acts on.
@@ -49,8 +51,13 @@ pub struct Handover {
 impl Handover {
     /// Gives the address up for good, unless this node has it and no other could take it.
     pub async fn leave_if_replaceable(&mut self) {
-        if self.hold.latest() != Hold::Here || !self.successors().is_empty() {
-            self.leave().await;
+        let is_holder = self.hold.latest() == Hold::Here;
+        if is_holder && self.successors().is_empty() {
+            return;
+        }
+        self.leave().await;
+        if is_holder && self.facts.latest().is_some_and(|facts| facts.gate_open) {
+            sleep(RECONNECT).await;
         }
     }
 

@@ -22,6 +22,7 @@ struct Inner {
     until: Moment,
     /// When its proxy was last found not to run.
     failed_at: Option<Moment>,
+    has_run: bool,
     wants: bool,
     is_withdrawn: bool,
 }
@@ -34,10 +35,13 @@ impl VipLease {
     /// Records whether the proxy runs and whether the address is here; returns the status to report.
     pub fn update(&self, proxy_runs: bool, hold: Hold, now: Moment) -> VipStatus {
         let mut inner = self.lock();
-        if !proxy_runs || hold == Hold::Trouble {
+        // A restarted daemon must renew the address before it expires, so the time until it finds its proxy is no failure.
+        let is_starting = !inner.has_run && matches!(hold, Hold::Unknown | Hold::Here);
+        inner.has_run |= proxy_runs;
+        if !proxy_runs && !is_starting || hold == Hold::Trouble {
             inner.failed_at = Some(now);
         }
-        inner.wants = inner.failed_at.is_none_or(|at| now.since(at) >= STABLE_MS);
+        inner.wants = proxy_runs && inner.failed_at.is_none_or(|at| now.since(at) >= STABLE_MS);
         if !inner.wants {
             inner.until = Moment(0);
         }
@@ -120,6 +124,18 @@ mod tests {
             (VipStatus::Eligible, Moment(0))
         );
         assert_eq!(update(true, Hold::Trouble, 1_050), VipStatus::No);
+    }
+
+    #[test]
+    fn a_restarted_holder_renews_as_soon_as_it_has_found_its_proxy() {
+        for (hold, until) in [(Hold::Here, 2_020), (Hold::Elsewhere, 0)] {
+            let vip_lease = VipLease::default();
+            vip_lease.update(false, Hold::Unknown, Moment(0));
+            vip_lease.update(false, hold, Moment(10));
+            vip_lease.update(true, hold, Moment(20));
+            vip_lease.accept(2_000, Moment(20));
+            assert_eq!(vip_lease.until(), Moment(until));
+        }
     }
 
     #[test]

@@ -351,3 +351,37 @@ fn real_drivers_return_with_the_printed_strings_after_the_loss_of_the_holder() {
         },
     );
 }
+
+#[test]
+fn the_sessions_of_a_lost_proxy_release_their_locks_and_those_of_a_silent_daemon_stay() {
+    in_testbed(
+        Options::default(),
+        "orphaned sessions",
+        Some(Tool::Nft),
+        async |testbed| {
+            let application = start(testbed, V4, "").await;
+            let primary = testbed.cluster.await_converged(WAIT_S).await;
+            let standby = testbed.cluster.others(primary)[0];
+            let address = ["10.77.0.1", "10.77.0.2", "10.77.0.3"][standby];
+            let session = Application {
+                address,
+                ..application
+            }
+            .session(testbed, PROXY_PORT)
+            .await;
+            session.batch_execute("SELECT pg_advisory_lock(1)").await.unwrap();
+
+            testbed.cluster.nodes[standby].kill_daemon();
+            // Longer than the lease.
+            session.batch_execute("SELECT pg_sleep(6)").await.unwrap();
+
+            testbed.network.isolate("lost", standby).unwrap();
+            testbed.cluster.nodes[standby].kill_all();
+            let is_free = async || testbed.cluster.sql("SELECT pg_try_advisory_xact_lock(1)").await == "t";
+            testbed
+                .cluster
+                .until("the lock is released", WAIT_S, is_free)
+                .await;
+        },
+    );
+}

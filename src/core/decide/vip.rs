@@ -55,6 +55,16 @@ pub fn is_impaired(own: &Report, members: &[AgedReport], settings: &Settings) ->
     gives_way(Test::ClientLink) || gives_way(Test::RaftDisk)
 }
 
+/// Whether a member could take the address, and none has it. A new leader would begin the wait for the former holder again.
+pub fn is_vacant(reports: &BTreeMap<MemberName, ReceivedReport>, now: Moment) -> bool {
+    let has = |status| {
+        reports
+            .values()
+            .any(|it| now.since(it.at) < SILENT_MS && it.report.vip_status == status)
+    };
+    has(VipStatus::Eligible) && !has(VipStatus::Holding)
+}
+
 /// The leader's last grant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipGrant {
@@ -220,6 +230,16 @@ mod tests {
         assert_eq!(chosen(&["a", "b", "c"], "c"), "c");
         assert_eq!(chosen(&["a", "b", "c"], "a"), "b");
         assert_eq!(chosen(&["a"], "c"), "a");
+    }
+
+    #[test]
+    fn the_address_of_a_silent_holder_is_vacant() {
+        let all = reports(&[
+            ("a", VipStatus::Holding, 0),
+            ("b", VipStatus::Eligible, SILENT_MS - 1),
+        ]);
+        assert!(!is_vacant(&all, Moment(SILENT_MS - 1)) && is_vacant(&all, Moment(SILENT_MS)));
+        assert!(!is_vacant(&reports(&[("a", VipStatus::No, 0)]), Moment(0)));
     }
 
     #[test]

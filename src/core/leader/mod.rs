@@ -322,8 +322,8 @@ impl Core {
                 .map(|to| Action::Transfer { to: *to, why });
         }
         // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
-        // first lease would wait for the next leader.
-        let settled = rule == rules::HEALTHY && observation.state.is_confirmed();
+        // first lease would wait for the next leader, and so would the virtual IP.
+        let settled = rule == rules::HEALTHY && observation.state.is_confirmed() && !evaluation.is_vip_vacant;
         let holder = observation.state.primacy.holder();
         let is_new = observation.now.since(self.leads_since?) < NEW_LEADER_MS;
         let is_due = settled && !is_new && observation.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
@@ -382,6 +382,7 @@ mod tests {
             calm: true,
             changes_in_ms: None,
             leader_costs: Default::default(),
+            is_vip_vacant: false,
             write_pauses: Vec::new(),
             had_weak_commits: false,
         }
@@ -426,10 +427,10 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_on_the_primarys_node_does_not_return_the_leadership_at_once() {
+    fn a_leader_on_the_primarys_node_stays_while_it_is_new_or_the_virtual_ip_is_vacant() {
         let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
         let mut core = Core::default();
-        let mut transfers_after = |ms: u64| {
+        let mut transfers_after = |(ms, is_vip_vacant): (u64, bool)| {
             let observation = LeaderObservation {
                 me: &MemberName::from("a"),
                 now: Moment(60_000 + ms),
@@ -440,11 +441,18 @@ mod tests {
                 holder_refuses: false,
                 waiting: None,
             };
-            let actions = core.step(Some(evaluation(rules::HEALTHY)), &observation);
+            let actions = core.step(
+                Some(Evaluation {
+                    is_vip_vacant,
+                    ..evaluation(rules::HEALTHY)
+                }),
+                &observation,
+            );
             actions
                 .iter()
                 .any(|action| matches!(action, Action::Transfer { .. }))
         };
-        assert_eq!([0, 900, 1_000].map(&mut transfers_after), [false, false, true]);
+        let steps = [(0, false), (900, false), (1_000, true), (1_000, false)];
+        assert_eq!(steps.map(&mut transfers_after), [false, false, false, true]);
     }
 }

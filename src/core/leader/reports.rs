@@ -244,6 +244,8 @@ pub struct Evaluation {
     pub changes_in_ms: Option<u64>,
     /// See [`sites::leader_costs`].
     pub leader_costs: BTreeMap<u64, u64>,
+    /// See [`vip::is_vacant`].
+    pub is_vip_vacant: bool,
     /// See [`crate::cluster::Command::write_pauses`].
     pub write_pauses: Vec<(Epoch, u64)>,
     /// See [`crate::cluster::Command::had_weak_commits`].
@@ -611,6 +613,7 @@ impl MemberReports {
             calm,
             changes_in_ms,
             leader_costs,
+            is_vip_vacant: vip::is_vacant(&inner.reports, now),
         })
     }
 

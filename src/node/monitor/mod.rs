@@ -5,6 +5,7 @@ mod collations;
 mod commit_hold;
 mod installation;
 mod logins;
+mod orphans;
 mod resources;
 mod side_dirs;
 mod subscriptions;
@@ -40,6 +41,7 @@ pub(super) struct Monitor {
     installation: Periodic<installation::InstalledServer>,
     hold_library: Periodic<commit_hold::HoldLibrary>,
     hold_coverage: Periodic<commit_hold::HoldCoverage>,
+    orphans: Periodic<orphans::Orphans>,
     side_dirs: Periodic<side_dirs::SideDirs>,
     subscriptions: Periodic<subscriptions::Subscriptions>,
     stalled: Periodic<subscriptions::StalledSubscriptions>,
@@ -57,6 +59,7 @@ impl Monitor {
             installation: Periodic::start(runtime, Default::default()),
             hold_library: Periodic::start(runtime, Default::default()),
             hold_coverage: Periodic::start(runtime, Default::default()),
+            orphans: Periodic::start(runtime, orphans::Orphans),
             side_dirs: Periodic::start(runtime, Default::default()),
             subscriptions: Periodic::start(runtime, Default::default()),
             stalled: Periodic::start(runtime, Default::default()),
@@ -81,6 +84,7 @@ impl Monitor {
             self.installation.update(input.clone(), observed.now),
             self.hold_library.update(input.clone(), observed.now),
             self.hold_coverage.update(input.clone(), observed.now),
+            self.orphans.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.subscriptions.update(input.clone(), observed.now),
             self.stalled.update(input.clone(), observed.now),
@@ -167,6 +171,7 @@ struct Input {
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
+    silent: Vec<orphans::Silent>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
     /// Set while another member has the virtual IP.
@@ -230,6 +235,7 @@ impl Input {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
+            silent: orphans::Silent::all(observed),
             vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),
             behind_upstream: probe

@@ -1,5 +1,5 @@
 //! Finds and ends what would prolong the pause of a planned stop: long transactions, and WAL senders that the shutdown would wait for.
-//! Also finds the tables that a switchover empties.
+//! Also finds the tables that a switchover empties, and ends the sessions of a lost machine.
 
 use super::measure::{TIMEOUT, as_bytes, json};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -59,6 +59,32 @@ impl Session {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Terminates the client sessions from these addresses, and returns their number. A commit that waits for a standby is left to end
+    /// first, because it would become visible; and a rewind can survive an outage.
+    ///
+    /// # Errors
+    /// The server does not respond.
+    pub async fn end_sessions_from(
+        &self,
+        addresses: &[std::net::IpAddr],
+        rewind_role: &str,
+    ) -> Result<usize, PostgresError> {
+        const END: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_activity(NULL) \
+            WHERE backend_type = 'client backend' AND client_addr = ANY($1) AND wait_event IS DISTINCT FROM 'SyncRep' \
+            AND pg_catalog.pg_get_userbyid(usesysid)::text <> $2";
+        let connecting = self.connections.spare_or_new();
+        let what = "terminate the sessions of a lost member";
+        Ok(super::connections::query(
+            connecting,
+            super::measure::TIMEOUT,
+            what,
+            END,
+            &[&addresses, &rewind_role],
+        )
+        .await?
+        .len())
     }
 
     /// Terminates the sessions whose transaction has been open for longer than `grace_ms`, logs each, and waits until they have ended.
