@@ -314,7 +314,7 @@ impl Drill {
         setup.drop_all().await.map_err(failed)?;
         setup.create(&name, &password).await.map_err(failed)?;
         drop(setup);
-        let mut started = Err("the node reports no addresses".to_owned());
+        let mut started = Err(refused!("the node reports no addresses"));
         for (left, path) in (0..paths.len()).rev().zip(paths) {
             if let (Err(why), false) = (&started, outcome.client_path.is_empty()) {
                 console.note(&format!(
@@ -322,7 +322,7 @@ impl Drill {
                 ));
             }
             outcome.client_path = names(&path.0);
-            started = run.start_writer(path, (&name, &password), left > 0).await?;
+            started = run.start_writer(path, (&name, &password), left > 0).await;
             if started.is_ok() {
                 break;
             }
@@ -378,13 +378,13 @@ enum Action {
 }
 
 impl Run {
-    /// Starts the client, and waits for its first commit. The inner error is the client's last one.
+    /// Starts the client, and waits for its first commit. The error is the client's last one.
     async fn start_writer(
         &self,
         (hosts, verification): &ClientPath,
         (name, password): (&str, &str),
         has_alternative: bool,
-    ) -> Result<Result<TestWriter, String>, CliError> {
+    ) -> Result<TestWriter, CliError> {
         let configs = hosts.iter().map(|at| {
             let mut config = tokio_postgres::Config::new();
             config
@@ -416,11 +416,11 @@ impl Run {
                 START_MS
             };
             if clock::now().since(begun) > limit_ms {
-                return Ok(Err(error.unwrap_or_else(|| "its statement failed".to_owned())));
+                return Err(refused!("{}", error.as_deref().unwrap_or("its statement failed")));
             }
             tokio::time::sleep(POLL).await;
         }
-        Ok(Ok(writer))
+        Ok(writer)
     }
 
     async fn snapshot(&mut self) -> Result<Snapshot, CliError> {
