@@ -87,13 +87,14 @@ impl Clients {
         });
         let segments = segments.ok();
         let mut known = KnownClients::default();
-        loop {
+        // In a pause, the address stays when the daemon stops managing it.
+        while self.hold.has_changed().is_ok() {
             if self.hold.latest_and_update() == Hold::Here {
                 self.serve(&mut known, segments.as_ref()).await;
                 continue;
             }
             tokio::select! {
-                changed = self.hold.changed() => if changed.is_err() { return },
+                _ = self.hold.changed() => {}
                 Some((holder, list)) = self.received.recv() => self.note(&mut known, &holder, &list),
             }
         }
