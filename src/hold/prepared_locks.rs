@@ -1,6 +1,6 @@
 //! Refuses a PREPARE TRANSACTION whose locks might not fit into a lock table, on this server or on a promoted standby.
 //!
-//! A full table fails every login, or the end of recovery. The daemon terminates a session that fills it, but nobody except its transaction
+//! A full table fails every login, or the end of recovery. The daemon terminates a session that fills it, but only its transaction
 //! manager may end a prepared transaction, and its locks return with every restart. A refusal is an ordinary outcome of the first phase.
 
 use crate::{Pointer, major_version};

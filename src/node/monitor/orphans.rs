@@ -57,15 +57,23 @@ impl Silent {
 
     async fn is_lost(&self) -> bool {
         let limit = Duration::from_millis(ATTEMPT_MS);
-        let responds = async |at: &Endpoint| {
-            let connected = tokio::time::timeout(limit, matriarch_resolver::connect(&at.host, at.port)).await;
-            connected.is_ok_and(|result| {
-                result.map_or_else(|why| why.kind() == ErrorKind::ConnectionRefused, |_| true)
-            })
+        // An error of this machine, such as a failed lookup or a lack of descriptors, is no evidence.
+        let may_respond = async |at: &Endpoint| match tokio::time::timeout(
+            limit,
+            matriarch_resolver::connect(&at.host, at.port),
+        )
+        .await
+        {
+            Ok(Ok(_)) => true,
+            Ok(Err(why)) => !matches!(
+                why.kind(),
+                ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+            ),
+            Err(_) => false,
         };
         for _ in 0..ATTEMPTS {
             let (responses, ()) = tokio::join!(
-                join_all(self.ports.iter().map(responds)),
+                join_all(self.ports.iter().map(may_respond)),
                 tokio::time::sleep(limit)
             );
             if responses.contains(&true) {
