@@ -162,6 +162,13 @@ fn run(program: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
 }
 
+/// Makes every process that opens this file for writing wait, until the result is dropped.
+pub fn stall_file(path: &Path) -> std::io::Result<std::fs::File> {
+    let file = std::fs::File::open(path)?;
+    crate::sys::delay_writers(&file)?;
+    Ok(file)
+}
+
 /// Creates a directory, and empty files in it until its file system has no free inode.
 pub fn use_up_inodes(dir: &std::path::Path) {
     std::fs::create_dir(dir).unwrap();

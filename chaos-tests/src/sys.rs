@@ -1,4 +1,4 @@
-//! The crate's only unsafe code: shutting down a file system, and opening a packet socket.
+//! The crate's only unsafe code: shutting down a file system, leasing a file, and opening a packet socket.
 
 use std::fs::File;
 use std::io;
@@ -17,6 +17,16 @@ pub fn cut_power(root: &File) -> io::Result<()> {
     } else {
         Err(io::Error::last_os_error())
     }
+}
+
+/// While this file is open, other processes that open it for writing wait, by default for up to 45 s.
+pub fn delay_writers(file: &File) -> io::Result<()> {
+    // The owner of a lease gets SIGIO, which would end the process.
+    for (command, argument) in [(libc::F_SETLEASE, libc::F_RDLCK), (libc::F_SETOWN, 0)] {
+        // SAFETY: the descriptor is open for the whole call, and both commands take an integer.
+        nix::errno::Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) })?;
+    }
+    Ok(())
 }
 
 /// Socket options of linux/if_packet.h.

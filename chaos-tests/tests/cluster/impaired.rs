@@ -238,6 +238,43 @@ async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
     cluster.await_primary(RETURN_S, |node| node != primary).await;
 }
 
+/// PostgreSQL holds the lock of the control file for as long as it writes that file, or installs a WAL segment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_write_of_the_control_file_does_not_hide_that_the_primary_commits() {
+    let cluster = TestCluster::start(1, Options::long_lease().with("primary_hang_timeout: 0")).await;
+    let node = &cluster.nodes[0];
+    cluster.sql("CREATE TABLE visits (); CHECKPOINT").await;
+    let control = node.data_dir().join("global/pg_control");
+    let stall = async || matriarch_chaos::disk::stall_file(&control).ok();
+    let _stall = cluster.find("a lease on the control file", RETURN_S, stall).await;
+    let (client, connection) = node
+        .postgres
+        .client_config()
+        .connect(tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    tokio::spawn(async move { client.batch_execute("CHECKPOINT").await });
+    let wchan = format!("/proc/{}/wchan", node.postgres.checkpointer_pid());
+    let has_lock = async || std::fs::read_to_string(&wchan).unwrap().contains("lease");
+    cluster.until("the checkpointer waits", RETURN_S, has_lock).await;
+
+    cluster.sql("INSERT INTO visits SELECT").await;
+    let end: u64 = cluster
+        .sql("SELECT pg_current_wal_flush_lsn() - '0/0'")
+        .await
+        .parse()
+        .unwrap();
+    let is_known = async || {
+        let status = node.rest.get_json("/patroni").await;
+        status.and_then(|status| status["xlog"]["location"].as_u64()) >= Some(end)
+    };
+    cluster
+        .until("the daemon knows the commit", RETURN_S, is_known)
+        .await;
+    assert!(has_lock().await, "the daemon has waited for the lock");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_suspended_checkpointer_is_reported_and_resumed() {
     let cluster = TestCluster::start(1, Options::long_lease().with("primary_hang_timeout: 0")).await;

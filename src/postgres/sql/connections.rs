@@ -314,7 +314,8 @@ pub(crate) struct OpenConnection {
     pub(crate) client: Arc<Connection>,
     /// It is a spare connection, which others may use at the same time.
     pub(super) is_spare: bool,
-    statement: Option<Statement>,
+    /// The statement of the probe, and the system identifier.
+    prepared: Option<(Statement, i64)>,
     /// The settings that only a reload changes, with the time when the server loaded its configuration.
     loaded: Option<(String, Loaded)>,
     /// [`Probe::committed`] of the last probe.
@@ -326,7 +327,7 @@ impl OpenConnection {
         Self {
             client,
             is_spare,
-            statement: None,
+            prepared: None,
             loaded: None,
             committed: None,
         }
@@ -340,19 +341,25 @@ impl OpenConnection {
     /// Probes the server. Reading the view of settings takes ten times as long as the rest, and its result changes only with
     /// a reload.
     pub(crate) async fn probe(&mut self) -> Result<Probe, tokio_postgres::Error> {
-        let statement = match self.statement.take() {
-            Some(statement) => statement,
-            None => self.client.prepare(probe::SQL).await?,
+        let (statement, system_id) = match self.prepared.take() {
+            Some(prepared) => prepared,
+            None => (
+                self.client.prepare(probe::SQL).await?,
+                self.client
+                    .query_typed_one(probe::SYSTEM_ID, &[])
+                    .await?
+                    .try_get(0)?,
+            ),
         };
         let row = self.client.query_one(&statement, &[&self.committed]).await?;
-        self.statement = Some(statement);
+        self.prepared = Some((statement, system_id));
         let at: String = row.try_get("loaded")?;
         let loaded = match self.loaded.take().filter(|(of, _)| *of == at) {
             Some((_, loaded)) => loaded,
             None => probe::loaded(&self.client.query_one(probe::LOADED, &[]).await?)?,
         };
         self.loaded = Some((at, loaded.clone()));
-        probe::read(&row, loaded).inspect(|probe| self.committed = probe.committed)
+        probe::read(&row, loaded, system_id).inspect(|probe| self.committed = probe.committed)
     }
 
     /// The answer to a query for one text.

@@ -11,6 +11,7 @@ use tokio_postgres::Row;
 /// receiver knows its timeline only as of its last restart point.
 ///
 /// It calls the functions behind `pg_stat_replication` and `pg_replication_slots`, because those views wait for locks on shared catalogs.
+/// On a primary it does not read the control file, whose lock a checkpoint or a new WAL segment holds for as long as the disk takes.
 ///
 /// `$1` is the previous [`Probe::committed`] of this connection. Only the status of later transactions is read, which is in memory.
 pub(crate) const SQL: &str = "
@@ -36,7 +37,6 @@ SELECT s.standby,
   to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
     AS start_time,
   pg_catalog.current_setting('server_version_num')::bigint AS server_version,
-  (SELECT system_identifier FROM pg_catalog.pg_control_system()) AS system_id,
   (SELECT coalesce(json_agg(json_build_array(pg_catalog.pg_get_userbyid(usesysid), application_name, host(client_addr), ws.state, sync_state,
       sync_priority, flush_lsn::text, replay_lsn::text) ORDER BY application_name COLLATE \"C\", pid), '[]')::text
     FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() ws USING (pid)) AS walsenders,
@@ -63,6 +63,9 @@ FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby,
 LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true
 LEFT JOIN LATERAL (SELECT pid, wait_event_type, wait_event FROM pg_catalog.pg_stat_get_activity(NULL)
   WHERE s.standby AND backend_type = 'startup' LIMIT 1) w ON true";
+
+/// Read once for each connection.
+pub(super) const SYSTEM_ID: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
 
 /// Reads what only a reload changes: settings that wait for a restart, and the server's `synchronous_commit`. The new value
 /// of a setting is read from the files only if one is pending. The role that runs this may have its own
@@ -98,7 +101,7 @@ type SenderRow = (
     Option<String>,
 );
 
-pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::Error> {
+pub(super) fn read(row: &Row, loaded: Loaded, system_id: i64) -> Result<Probe, tokio_postgres::Error> {
     let lsn = |name: &str| -> Result<Option<Lsn>, tokio_postgres::Error> {
         Ok(row
             .try_get::<_, Option<String>>(name)?
@@ -135,7 +138,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         server_version: number("server_version")?
             .and_then(|number| u32::try_from(number).ok())
             .unwrap_or(0),
-        system_id: number("system_id")?.map(i64::cast_unsigned),
+        system_id: Some(system_id.cast_unsigned()),
         walsenders: senders.into_iter().map(sender).collect(),
         pending_restart: loaded.pending,
         in_force: InForce {
