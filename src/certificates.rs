@@ -11,7 +11,7 @@
 use crate::renewal::Renewal;
 use matriarch_base::clock;
 use matriarch_core::cluster::{CertificateStatus, ClientTls};
-use matriarch_core::config::{Config, PemContent, PostgresConfig};
+use matriarch_core::config::{Config, PemContent, PostgresConfig, Vip};
 use matriarch_postgres::{self as postgres, Postgres};
 use matriarch_watch::Awaited;
 use rustls::{InconsistentKeys, sign::CertifiedKey};
@@ -57,11 +57,19 @@ pub struct Certificates {
     pub has_server: bool,
     /// The certificates of the servers' CA, in PEM format.
     pub authority: Option<Arc<str>>,
-    /// The strongest `sslmode` with which a client can connect to this node.
-    pub client_tls: ClientTls,
+    /// The strongest `sslmode` that `shown` allows, if that could be determined.
+    client_tls: Option<ClientTls>,
 }
 
 impl Certificates {
+    /// The strongest `sslmode` with which a client can connect to this node, if that is known.
+    pub fn client_tls(&self) -> Option<ClientTls> {
+        if self.has_server && self.shown.is_none() {
+            return Some(ClientTls::Prefer);
+        }
+        self.client_tls
+    }
+
     /// The certificate and the key of the local server; while they are unknown, those that it will be configured with. `others_have_tls`:
     /// another member's server has TLS, which this one may get with its configuration files.
     pub fn shown_or_configured(
@@ -132,23 +140,9 @@ impl Certificates {
             .into_iter()
             .map(|(name, file)| (format!("postgresql.parameters.{name}"), file));
         all.extend(expiries(server));
-        let has_own = config
-            .proxy
+        let client_tls = shown
             .as_ref()
-            .is_some_and(|proxy| proxy.certfile.is_some());
-        let client_tls = match (&shown, ca.filter(|_| authority.is_some() && !has_own)) {
-            (None, _) => ClientTls::Prefer,
-            (Some(_), None) => ClientTls::Require,
-            (Some((file, _)), Some((_, true)))
-                if config
-                    .vip
-                    .as_ref()
-                    .is_none_or(|vip| has_address(file, vip.address)) =>
-            {
-                ClientTls::VerifyFull
-            }
-            (Some(_), Some(_)) => ClientTls::VerifyCa,
-        };
+            .and_then(|(file, _)| client_tls(config, file, authority.is_some()));
         Self {
             authority,
             client_tls,
@@ -181,12 +175,26 @@ fn only_certificates(file: &Path) -> Option<Arc<str>> {
     (!blocks.is_empty()).then(|| pem::encode_many(&blocks).into())
 }
 
-/// Whether the certificate in this file is valid for an IP address.
-fn has_address(file: &Path, address: std::net::IpAddr) -> bool {
-    CertificateDer::from_pem_file(file).is_ok_and(|der| {
-        let parsed = rustls::server::ParsedCertificate::try_from(&der);
-        parsed.is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, &address.into()).is_ok())
-    })
+/// The strongest `sslmode` for a server with this certificate. A file that cannot be read makes it unknown, never weaker.
+fn client_tls(config: &Config, certificate: &Path, has_read_ca: bool) -> Option<ClientTls> {
+    let proxy_has_own = config
+        .proxy
+        .as_ref()
+        .is_some_and(|proxy| proxy.certfile.is_some());
+    let checks_name = match config.postgresql.as_ref()?.server_ca() {
+        None => return Some(ClientTls::Require),
+        Some(_) if proxy_has_own => return Some(ClientTls::Require),
+        Some(_) if !has_read_ca => return None,
+        Some((_, checks_name)) => checks_name,
+    };
+    let der = CertificateDer::from_pem_file(certificate).ok()?;
+    let parsed = rustls::server::ParsedCertificate::try_from(&der).ok()?;
+    let names = |vip: &Vip| rustls::client::verify_server_name(&parsed, &vip.address.into()).is_ok();
+    if checks_name && config.vip.as_ref().is_none_or(names) {
+        Some(ClientTls::VerifyFull)
+    } else {
+        Some(ClientTls::VerifyCa)
+    }
 }
 
 /// The expiry of each file that can be read.

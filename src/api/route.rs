@@ -62,7 +62,7 @@ fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
             Some(pem) => Reply::text(pem.to_string()),
             None => Reply::error(
                 StatusCode::NOT_FOUND,
-                "This node knows no CA of the PostgreSQL servers",
+                "This node knows no CA of the PostgreSQL servers. Hint: ask a member with data, whose node file names it in sslrootcert",
             ),
         },
         "liveness" => Reply::bare(liveness(facts, now)),

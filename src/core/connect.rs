@@ -83,7 +83,8 @@ struct Offer<'a> {
     access: Option<&'a ClientAccess>,
 }
 
-/// The routes. They include members that are down, because an application keeps its connection string.
+/// The routes. They include members that are down, because an application keeps its connection string. For the same reason there
+/// are none until a member knows whether it offers TLS.
 pub fn routes(facts: &Facts) -> Routes {
     let reports = || {
         facts
@@ -117,10 +118,11 @@ pub fn routes(facts: &Facts) -> Routes {
     let offers = Vec::from_iter(offers);
     let is_standby = facts.state.primacy.is_standby();
     let vip = reports()
-        .find_map(|report| report.monitoring.vip)
-        .filter(|_| !is_standby);
-    let known = offers.iter().filter_map(|offer| Some(offer.access?.tls));
-    let sslmode = known.min().unwrap_or(ClientTls::Prefer);
+        .filter(|report| !(is_standby && report.self_tests.has_primary_vip))
+        .find_map(|report| report.monitoring.vip);
+    let Some(sslmode) = offers.iter().filter_map(|offer| offer.access?.tls).min() else {
+        return Routes::default();
+    };
     let route = |selection: Selection, at: &dyn Fn(&Offer<'_>) -> Option<Endpoint>| {
         let vip = vip.filter(|_| selection != Selection::PreferStandby);
         let mut hosts = Vec::from_iter(offers.iter().filter_map(at));
@@ -149,13 +151,19 @@ pub fn routes(facts: &Facts) -> Routes {
                 ..offer.proxy.clone()?
             })
         };
-        route(Selection::Proxy, &at).filter(|_| !is_standby)
+        route(Selection::Proxy, &at)
     };
     let direct = |selection| route(selection, &|offer| Some(offer.server.clone()));
+    let read_only = proxied(|it| it.access?.read_only_port).or_else(|| direct(Selection::PreferStandby));
+    if is_standby {
+        return Routes {
+            read_only,
+            ..Routes::default()
+        };
+    }
     Routes {
-        read_write: proxied(|it| Some(it.proxy.as_ref()?.port))
-            .or_else(|| direct(Selection::Primary).filter(|_| !is_standby)),
-        read_only: proxied(|it| it.access?.read_only_port).or_else(|| direct(Selection::PreferStandby)),
+        read_write: proxied(|it| Some(it.proxy.as_ref()?.port)).or_else(|| direct(Selection::Primary)),
+        read_only,
         pooled: proxied(|it| it.access?.pooled_port),
     }
 }
@@ -285,7 +293,7 @@ mod tests {
             aged.report.monitoring.access = Some(ClientAccess {
                 read_only_port: has_proxy.then_some(5_001),
                 pooled_port: has_proxy.then_some(6_432),
-                tls: ClientTls::VerifyFull,
+                tls: Some(ClientTls::VerifyFull),
             });
         }
         facts
@@ -321,6 +329,20 @@ mod tests {
         let complete = routes(&facts);
         Arc::make_mut(&mut facts.members).pop();
         assert_eq!(routes(&facts), complete);
+    }
+
+    #[test]
+    fn a_member_that_does_not_know_its_certificate_weakens_no_string() {
+        let mut facts = cluster(true, None);
+        let complete = routes(&facts);
+        for (member, expected) in [complete.clone(), complete, Routes::default()]
+            .into_iter()
+            .enumerate()
+        {
+            let report = &mut Arc::make_mut(&mut facts.members)[member].report;
+            report.monitoring.access.as_mut().unwrap().tls = None;
+            assert_eq!(routes(&facts), expected);
+        }
     }
 
     #[test]

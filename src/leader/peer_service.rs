@@ -67,17 +67,9 @@ impl PeerService {
         {
             return false;
         }
-        let reported = Gate {
-            member: report.member().clone(),
-            epoch: report.gate(),
-            at: now,
-        };
         self.gate.send_if_modified(|known| {
-            let what = |gate: &Option<Gate>| gate.as_ref().map(|gate| (gate.member.clone(), gate.epoch));
-            let reported = Some(reported);
-            let news = what(known) != what(&reported);
-            *known = reported;
-            news
+            let before = known.replace(Gate::of(report, now));
+            before.is_none_or(|before| before != Gate::of(report, before.at))
         })
     }
 

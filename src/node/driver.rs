@@ -461,7 +461,7 @@ impl Driver {
                     .notify
                     .generated_pgbouncer()
                     .map(|pgbouncer| pgbouncer.port),
-                tls: parts.certificates.latest().client_tls,
+                tls: parts.certificates.latest().client_tls(),
             }),
             proxy_reaches_primary: parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
             pgbouncer: parts.pgbouncer.latest().summary(),

@@ -65,16 +65,17 @@ fn has_address(facts: &Facts) -> bool {
     addresses.peek().is_none() || addresses.any(|(_, is_here)| is_here)
 }
 
-/// For how long a primary has failed a self-test without which clients cannot commit, although its gate may be open, at the time of its
+/// For how long a primary has not passed a self-test without which clients cannot commit, although its gate may be open, at the time of its
 /// report.
 fn hung_ms(primary: &Report, age_ms: u64, facts: &Facts) -> u64 {
+    let lasted_ms = |problem: &TestProblem| problem.failed_ms + problem.unnoticed_ms;
     let blocks = |problem: &&TestProblem| match problem.test {
         Test::Query | Test::DataDisk => !primary.self_tests.still_commits,
         Test::Login => true,
         Test::ClientLink => primary.monitoring.vip.is_some_and(|(_, is_here)| is_here),
         Test::RaftDisk | Test::ReplicationLink | Test::Other => false,
     };
-    let own = primary.problems().filter(blocks).map(|problem| problem.failed_ms);
+    let own = primary.problems().filter(blocks).map(lasted_ms);
     // Commits wait while none of its synchronous standbys reaches it.
     let cut_off_ms = |standby: &AgedReport| {
         let is_its_link = |it: &&TestProblem| {
@@ -82,7 +83,7 @@ fn hung_ms(primary: &Report, age_ms: u64, facts: &Facts) -> u64 {
         };
         let problem = standby.report.problems().find(is_its_link);
         problem.map_or(0, |problem| {
-            (problem.failed_ms + standby.age_ms).saturating_sub(age_ms)
+            (lasted_ms(problem) + standby.age_ms).saturating_sub(age_ms)
         })
     };
     let is_synchronous = |aged: &&AgedReport| {
@@ -154,7 +155,8 @@ mod tests {
             peer: Some("node0".into()),
             detail: String::new(),
             for_ms: 10_000,
-            failed_ms: 10_000,
+            failed_ms: 9_000,
+            unnoticed_ms: 1_000,
             is_error: false,
         };
         let quorum = Quorum {

@@ -52,7 +52,7 @@
 //! `session::SessionTracker` detects this. The proxy holds the completion back until the standbys have received it
 //! (`commit_proof`), or ends the session with 40003. It does not deliver a cancel request for such a wait in the first place.
 //!
-//! **Moving sessions.** In a switchover or an upgrade cutover, an idle session is moved to the next primary (`moving`) if everything the
+//! **Moving sessions.** In a planned change of primary, an idle session is moved to the next primary (`moving`) if everything the
 //! client could notice is proven to be the same there:
 //!
 //! - the log-in: with what the client proved at its own log-in (`authentication`), or with `proxy.auth_file`;

@@ -137,12 +137,12 @@ pub struct Routes {
     pub next: Option<Endpoint>,
     /// The system identifier of the cluster: another server may answer at the primary's address.
     pub system_id: Option<u64>,
-    /// The primary is about to be replaced by another major version at the same address.
-    #[serde(default)]
-    pub is_cutover: bool,
-    /// The epoch that the last restore began. No session of an earlier one is moved: its client has seen other data.
-    #[serde(default)]
-    pub restored: Epoch,
+    /// The primary is about to stop cleanly without a `next`: with its daemon, or for another major version at the same address.
+    #[serde(default, rename = "is_cutover")]
+    pub is_stopping: bool,
+    /// The last epoch that may lack acknowledged commits. No session of an earlier one is moved: its client has seen other data.
+    #[serde(default, rename = "restored")]
+    pub last_loss: Epoch,
     /// This node has no contact with a Raft leader and knows no valid lease, so writers should try another proxy instead of waiting.
     #[serde(default)]
     pub is_isolated: bool,
@@ -156,7 +156,7 @@ impl Routes {
 
     /// Whether sessions are about to leave this primary in a planned change.
     pub(crate) fn is_leaving(&self, primary: &Endpoint) -> bool {
-        self.is_cutover || self.next.as_ref().is_some_and(|next| next != primary)
+        self.is_stopping || self.next.as_ref().is_some_and(|next| next != primary)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Moves an idle session to the next primary: waits for it, connects, logs in and restores the session's state.
 //!
-//! In a switchover or an upgrade cutover, the proxy first asks the old server for the session's state. Without that answer, as after a
+//! In a planned change of primary, the proxy first asks the old server for the session's state. Without that answer, as after a
 //! crash, the session is terminated.
 //!
 //! Sessions whose client waits for an answer come first. If the next primary is known in advance, they log in while that server is
@@ -185,7 +185,7 @@ async fn find_primary(
     let mut tried = old.endpoint.clone();
     loop {
         let now = routes.latest_and_update();
-        if old.epoch < now.restored {
+        if old.epoch < now.last_loss {
             return Err(MoveError::Refused);
         }
         let Some(primary) = now.rw.clone() else {

@@ -114,7 +114,8 @@ fn merge(known: &Routes, statuses: Vec<PeerStatus>, asked_at: Moment) -> Option<
         routes.rw = newest.routes.rw.clone().filter(is_known);
         routes.is_isolated = newest.routes.is_isolated;
         routes.next = newest.routes.next.clone().filter(is_known);
-        routes.is_cutover = newest.routes.is_cutover;
+        routes.is_stopping = newest.routes.is_stopping;
+        routes.last_loss = routes.last_loss.max(newest.routes.last_loss);
         routes.ro = newest
             .routes
             .ro

@@ -1,8 +1,8 @@
 //! Computes the proxy's options, routes and lease from this node's facts, without I/O.
 
 use matriarch_core::cluster::{
-    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, Member, MemberName, Moment, Origin,
-    PostgresState, Report, Role, State,
+    AgedReport, Endpoint, Epoch, EpochClaim, Event, Facts, Gate, Lsn, Member, MemberName, Moment, Origin,
+    PostgresState, PrimaryChange, Report, Role, State,
 };
 use matriarch_core::config::{PostgresConfig, Proxy};
 use matriarch_core::decide::lease::STOP_MARGIN_MS;
@@ -172,9 +172,9 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
     };
     let endpoint = |name: &MemberName| info(name).and_then(|info| info.postgres.clone());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);
-    let rw = held
-        .filter(|(holder, epoch)| gate(facts, announced, holder) == Some(*epoch))
-        .and_then(|(holder, _)| info(holder));
+    let gate = held.and_then(|(holder, _)| gate(facts, announced, holder));
+    let open = gate.as_ref().filter(|gate| gate.epoch == Some(state.epoch));
+    let rw = open.and_then(|gate| info(&gate.member));
     let next = next(state).filter(|next| rw.is_none_or(|primary| primary.name != **next));
     let position = held.and_then(|(_, epoch)| position(facts, epoch));
     let is_outdated = facts
@@ -227,8 +227,8 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
         all: state.members.keys().filter_map(endpoint).collect(),
         peers: others.filter_map(peer).collect(),
         next: next.and_then(endpoint),
-        is_cutover: state.upgrade_in_cutover().is_some(),
-        restored: state.last_restore().map_or(Epoch(0), |restored| restored.epoch),
+        is_stopping: state.upgrade_in_cutover().is_some() || gate.is_some_and(|gate| gate.is_stopping),
+        last_loss: last_loss(state),
         system_id: state.system_id,
     }
 }
@@ -265,24 +265,31 @@ fn next(state: &State) -> Option<&MemberName> {
     awaited.or_else(|| rises.then_some(holder))
 }
 
-/// The epoch for which the primary's gate is open, by its newest report.
-fn gate(facts: &Facts, announced: Option<&Gate>, holder: &MemberName) -> Option<Epoch> {
-    let aged = facts.members.iter().find(|aged| aged.report.member() == holder);
+/// The primary's gate, by its newest report.
+fn gate(facts: &Facts, announced: Option<&Gate>, holder: &MemberName) -> Option<Gate> {
     if *holder == facts.me {
-        return facts.report.gate();
+        return Some(Gate::of(&facts.report, facts.loop_at));
     }
+    let aged = facts.members.iter().find(|aged| aged.report.member() == holder);
     let passed_on = aged.map(|aged| {
-        let at = Moment(facts.members_at.0.saturating_sub(aged.age_ms));
-        (at, aged.report.gate())
+        Gate::of(
+            &aged.report,
+            Moment(facts.members_at.0.saturating_sub(aged.age_ms)),
+        )
     });
-    let announced = announced
-        .filter(|gate| gate.member == *holder)
-        .map(|gate| (gate.at, gate.epoch));
-    [passed_on, announced]
-        .into_iter()
-        .flatten()
-        .max_by_key(|(at, _)| *at)?
-        .1
+    let announced = announced.filter(|gate| gate.member == *holder).cloned();
+    passed_on.into_iter().chain(announced).max_by_key(|gate| gate.at)
+}
+
+/// The last epoch that may lack commits which clients have seen: that of a restore, or of a failover without all WAL.
+fn last_loss(state: &State) -> Epoch {
+    let may_have_lost = |event: &&Event| {
+        let is_lossy = |change: &PrimaryChange| change.may_lose_commits && !change.is_planned;
+        event.change.as_ref().is_some_and(is_lossy) && !event.has_all_wal()
+    };
+    let failover = state.events.iter().rfind(may_have_lost).map(|event| event.epoch);
+    let restore = state.last_restore().map(|restore| restore.epoch);
+    failover.max(restore).unwrap_or_default()
 }
 
 /// The last known WAL position of the primary.
@@ -385,6 +392,34 @@ mod tests {
     }
 
     #[test]
+    fn sessions_leave_a_stopping_primary_but_follow_no_failover_that_may_have_lost_commits() {
+        let mut facts = facts_of_node1();
+        Arc::make_mut(&mut facts.members)[2].report.is_stopping = true;
+        assert!(!routes(&facts, None, None).is_stopping, "that is a standby");
+        Arc::make_mut(&mut facts.members)[0].report.is_stopping = true;
+        assert!(routes(&facts, None, None).is_stopping);
+
+        let failover = |epoch, rule: &str, may_lose_commits| Event {
+            revision: epoch,
+            epoch: Epoch(epoch),
+            member: Some("node0".into()),
+            rule: rule.to_owned(),
+            reason: String::new(),
+            at_ms: Default::default(),
+            change: Some(PrimaryChange {
+                may_lose_commits,
+                ..PrimaryChange::default()
+            }),
+        };
+        Arc::make_mut(&mut facts.state).events = vec![
+            failover(2, "promote-best", true),
+            failover(3, "promote-caught-up", true),
+            failover(4, "elect", false),
+        ];
+        assert_eq!(routes(&facts, None, None).last_loss, Epoch(2));
+    }
+
+    #[test]
     fn a_node_without_a_leader_and_a_lease_sends_writers_elsewhere() {
         let after_a_minute = |step_ms, until, has_leader: bool| {
             let mut facts = facts_of_node1();
@@ -411,6 +446,7 @@ mod tests {
         let gate = |epoch, at| Gate {
             member: facts.members[0].report.member().clone(),
             epoch,
+            is_stopping: false,
             at,
         };
         // The report that was passed on is 50 ms older than the digest, which arrived 100 ms before now.

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 const DRAIN: Duration = Duration::from_millis(350);
 /// How long the address stays for a successor to take it.
 const OFFER: Duration = Duration::from_millis(500);
-/// How long a primary serves on afterward. All clients log in again at once, and its stop would fail the logins that are in progress.
+/// How long a primary serves on afterward. All clients log in again at once, and would otherwise wait for both changes in a row.
 const RECONNECT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(10);
 

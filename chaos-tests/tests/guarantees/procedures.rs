@@ -11,8 +11,8 @@ use tokio_postgres::{Config, NoTls};
 const PROXY_PORT: u16 = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switchover_moves_the_sessions_of_the_proxy() {
-    let cluster = start(3, "").await;
+async fn a_switchover_and_the_stop_of_a_primary_move_the_sessions_of_the_proxy() {
+    let mut cluster = start(3, "").await;
     let clients = Clients::start(&cluster).await;
     let old = await_redundancy(&cluster).await;
     let new = &cluster.nodes[cluster.others(old)[0]];
@@ -45,6 +45,22 @@ async fn a_switchover_moves_the_sessions_of_the_proxy() {
         .err()
         .expect("the proxy applies pg_hba.conf");
     assert!(writer::describe(&refusal).starts_with("28000"), "{refusal:?}");
+
+    let stopped = await_redundancy(&cluster).await;
+    let through = format!(
+        "host={} port={PROXY_PORT} user=postgres password={PASSWORD}",
+        cluster.nodes[old].ip
+    );
+    let (session, connection) = tokio_postgres::connect(&through, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    session.batch_execute("SET app.tenant = 8").await.unwrap();
+    cluster.nodes[stopped].terminate();
+    cluster.nodes[stopped].await_exit().await;
+    let row = session
+        .query_one("SELECT current_setting('app.tenant')", &[])
+        .await;
+    assert_eq!(row.unwrap().get::<_, &str>(0), "8");
+    cluster.nodes[stopped].start();
     audit(&cluster, clients).await;
 }
 

@@ -15,8 +15,22 @@ pub struct Gate {
     pub member: MemberName,
     /// The epoch in which it accepts clients; `None` while it does not.
     pub epoch: Option<Epoch>,
+    /// See [`Report::is_stopping`].
+    pub is_stopping: bool,
     /// When the report arrived.
     pub at: Moment,
+}
+
+impl Gate {
+    /// What a report says that arrived at this time.
+    pub fn of(report: &Report, at: Moment) -> Self {
+        Self {
+            member: report.member().clone(),
+            epoch: report.gate(),
+            is_stopping: report.is_stopping,
+            at,
+        }
+    }
 }
 
 /// A connection that receives WAL from the local PostgreSQL (`pg_stat_replication`).

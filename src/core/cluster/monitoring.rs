@@ -48,16 +48,15 @@ pub struct ClientAccess {
     pub read_only_port: Option<u16>,
     /// The port of the generated PgBouncer.
     pub pooled_port: Option<u16>,
-    /// The strongest `sslmode` that is known to work.
-    pub tls: ClientTls,
+    /// The strongest `sslmode` that works; `None` while that is unknown, as during a clone.
+    pub tls: Option<ClientTls>,
 }
 
 /// A client's `sslmode`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientTls {
-    /// TLS is off, or not known to be on.
-    #[default]
+    /// TLS is off.
     Prefer,
     /// The CA is not known.
     Require,

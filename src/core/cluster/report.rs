@@ -447,6 +447,9 @@ pub struct Report {
     /// Primary: it still serves, and prepares a planned stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Box<PreparationReport>>,
+    /// Its daemon has been asked to stop. A primary reports that only if a standby streams, and can take over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopping: bool,
     /// What it knows about the WAL archive; `None` while `archive_mode` is off.
     #[serde(default)]
     pub archive: Option<ArchiveReport>,
@@ -522,7 +525,7 @@ impl Report {
                 report.alone.is_some(),
                 report.rearmed,
                 report.again,
-                report.serves,
+                (report.serves, report.is_stopping),
                 report.rebuild,
                 report.pause_request,
                 report.monitoring.pgbouncer,

@@ -68,6 +68,9 @@ pub struct TestProblem {
     pub for_ms: u64,
     /// How long it has had no success, milliseconds; zero if it is only slow.
     pub failed_ms: u64,
+    /// How much earlier than that the fault may have begun, because the test runs at intervals; milliseconds, only for display.
+    #[serde(default)]
+    pub unnoticed_ms: u64,
     /// The last two attempts returned an error. Otherwise they did not end.
     pub is_error: bool,
 }

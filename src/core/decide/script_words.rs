@@ -27,6 +27,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         "incarnation" => report.info.incarnation = Some(Incarnation(number(value))),
         "rearmed" => report.rearmed = Some(Revision(number(value))),
         "serves" => report.serves = true,
+        "stopping" => report.is_stopping = true,
         "knocked" => report.primary_node = reachability(value),
         "alone" => report.alone = (value != "no").then(|| value.to_owned()),
         "promised" | "synced" => script_sync::set_report(report, key, value),
@@ -111,6 +112,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 detail: format!("{test:?} has a problem"),
                 for_ms,
                 failed_ms: if key == "slow" { 0 } else { for_ms },
+                unnoticed_ms: 0,
                 is_error: key == "error",
             });
         }

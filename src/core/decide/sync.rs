@@ -21,8 +21,8 @@
 //! after the proof (`unreplicated-commits`). The same happens if another server streams under a standby's name; that standby is left
 //! out for as long as the primary reports it.
 //!
-//! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. Without
-//! any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
+//! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. One that
+//! announces its stop is dropped at once. Without any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
 //! acknowledged. The last standbys are kept while the primary itself is the suspect (`impaired.rs`).
 
 use super::defects::{Defect, defects};
@@ -195,7 +195,12 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
         .reports
         .get(holder)
         .map(|received| &received.report.impostors);
+    // If several members stop, so may the whole cluster, whose next start should not depend on the primary alone.
+    let stopping = view.reports.values().filter(|it| it.report.is_stopping).count();
     let is_eligible = |member: &Member, received: &ReceivedReport, counts: bool| {
+        if received.report.is_stopping && stopping == 1 {
+            return false;
+        }
         let name = &member.info.name;
         let trip_ms = received.report.round_trip_ms();
         let floor = floor.plus(CONNECT_TRIPS * trip_ms);

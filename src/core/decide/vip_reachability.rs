@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 /// A port is unreachable if attempts that began this far apart have failed, and all between them, ms. An attempt repeats its
 /// connection for 600 ms, so the failure has lasted for 3 s. A link is renegotiated sooner.
 const CONFIRMED_MS: u64 = 2_400;
+/// A reported failure has lasted up to this much longer: the pause before its first attempt, and the duration of its last one; ms.
+pub const UNNOTICED_MS: u64 = 2_000;
 
 /// One attempt to connect to the virtual IP.
 #[derive(Debug)]

@@ -33,6 +33,7 @@ fn fail(facts: &mut Facts, node: usize, test: Test, failed_ms: u64) {
         detail: format!("{test:?} has a problem"),
         for_ms: 6_000,
         failed_ms,
+        unnoticed_ms: 0,
         is_error: test == Test::ClientLink,
     };
     report(facts, node).self_tests.problems.push(problem);

@@ -429,8 +429,8 @@ impl Core {
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(observed);
         }
-        self.watch_preparation(observed);
         self.watch_pause_request(observed);
+        self.watch_preparation(observed);
         let steps = self.next_steps(observed);
         let owns = matches!(steps[..], [next::Step::TakeOwnership]);
         steps.into_iter().for_each(|step| self.take_step(step, observed));
@@ -711,6 +711,14 @@ impl Core {
 
     fn is_leaving(&self) -> bool {
         self.shutdown.is_some()
+    }
+
+    /// See [`Report::is_stopping`].
+    fn announces_stop(&self) -> bool {
+        match &self.shutdown {
+            Some(shutdown) => shutdown.has_standby || self.role.epoch().is_none(),
+            None => self.stop_deferred_at.is_some(),
+        }
     }
 
     /// Whether clients may be served, also while another member is prepared to take over.

@@ -316,10 +316,17 @@ impl Core {
             });
         }
         self.advance_preparation(observed);
-        let is_done = self
+        let is_prepared = self
             .role
             .preparation()
-            .is_some_and(|it| it.purpose == Purpose::Shutdown && matches!(it.phase, Phase::Done));
+            .is_some_and(|it| matches!(it.phase, Phase::Done));
+        if is_prepared
+            && self.role.prepared_stop().is_none()
+            && let Some(epoch) = self.role.epoch()
+        {
+            self.on_prepared(epoch, observed);
+        }
+        let is_done = purpose == Some(Purpose::Shutdown) && self.may_stop();
         // A switchover takes the place of that preparation, but not of its limit.
         let is_over = |at: &mut Moment| {
             is_done
@@ -336,12 +343,10 @@ impl Core {
     }
 
     fn advance_preparation(&mut self, observed: &Observation) {
-        let epoch = self.role.epoch();
         let Some(running) = self.role.primary_mut().and_then(|it| it.preparation.as_mut()) else {
             return;
         };
         let is_switchover = matches!(running.purpose, Purpose::Switchover(..));
-
         let is_overdue = !is_switchover && observed.now.since(running.begun) >= limit_ms(observed);
         let (result, waited_ms) = match &mut running.phase {
             Phase::CatchUp(wait) if is_overdue => (Err(permanent!("still {}", wait.describe(observed))), 0),
@@ -368,9 +373,6 @@ impl Core {
                 }
             }
         };
-        if let Some(epoch) = epoch.filter(|_| is_switchover && matches!(running.phase, Phase::Done)) {
-            self.on_prepared(epoch, observed);
-        }
     }
 
     /// The next checkpoint before a stop for `before`, and the grace of long transactions in ms; `None` while the standbys are awaited.

@@ -121,6 +121,7 @@ impl Core {
             pause_request: self.role.prepared_stop().and_then(PreparedStop::pause_request),
             requests_pauses: true,
             preparation: self.preparation_report(observed).map(Box::new),
+            is_stopping: self.announces_stop(),
             archive: observed.server.archive,
             proxy: config.proxy_address(),
             vip_status: observed.vip,

@@ -94,6 +94,8 @@ struct Attempts {
     /// When the last one ended, or the check was added.
     ended_at: Moment,
     has_ended: bool,
+    /// When the last one ended that had not failed.
+    passed_at: Moment,
     /// When an attempt was last seen to be queued on a device that works.
     queued_at: Moment,
     /// Since when every attempt has been slow or has failed, and since when every one has failed.
@@ -170,6 +172,9 @@ impl SelfTester {
         let is_troubled = is_slow || attempts.detail.is_some();
         attempts.troubled_since = is_troubled.then(|| attempts.troubled_since.unwrap_or(begun));
         attempts.failed_since = has_failed.then(|| attempts.failed_since.unwrap_or(begun));
+        if !has_failed {
+            attempts.passed_at = now;
+        }
         attempts.ended_at = now;
         attempts.has_ended = true;
     }
@@ -331,6 +336,8 @@ impl SelfTester {
             } else {
                 Moment(0)
             };
+            let worked_at = progress.max(attempts.queued_at);
+            let failed_since = attempts.failed_since.or(hanging);
             let slow = || {
                 check
                     .dir()
@@ -344,10 +351,10 @@ impl SelfTester {
                 },
                 detail: attempts.detail.clone().or_else(slow)?,
                 for_ms,
-                failed_ms: attempts
-                    .failed_since
-                    .or(hanging)
-                    .map_or(0, |since| elapsed(since.max(progress).max(attempts.queued_at))),
+                failed_ms: failed_since.map_or(0, |since| elapsed(since.max(worked_at))),
+                unnoticed_ms: failed_since.map_or(0, |since| {
+                    since.since(worked_at.max(attempts.passed_at)).min(CONNECT_MS)
+                }),
                 is_error: attempts.errors >= 2,
             })
         });
@@ -364,6 +371,7 @@ impl SelfTester {
                 },
                 for_ms: elapsed(since),
                 failed_ms: elapsed(since),
+                unnoticed_ms: since.since(observed.probed.at),
                 is_error: false,
             });
         let mut problems: Vec<TestProblem> = checked.chain(query).collect();
@@ -404,6 +412,7 @@ fn unreachable_vip(observed: &Observation) -> Option<TestProblem> {
         detail: "the other members cannot connect to its virtual IP".to_owned(),
         for_ms,
         failed_ms: for_ms,
+        unnoticed_ms: (failure.for_ms + vip_reachability::UNNOTICED_MS).saturating_sub(for_ms),
         is_error: false,
     })
 }

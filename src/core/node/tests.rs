@@ -221,6 +221,9 @@ impl Fixture {
             (Some(_), None) => text.push_str("withdraws the pause request\n"),
             _ => {}
         }
+        if self.core.published.report.is_stopping && !before.is_stopping {
+            text.push_str("announces its stop\n");
+        }
         if self.core.published.report.serves != before.serves {
             writeln!(
                 text,

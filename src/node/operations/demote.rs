@@ -24,38 +24,41 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
     ops.guard.kill_all().await.map_err(Failure::from)
 }
 
-/// Stops PostgreSQL for the next primary. With a number of `proxies`, which hold back new transactions, the running ones finish first; see
-/// [`Session::drain`](matriarch_postgres::Session::drain).
+/// Stops PostgreSQL for the next primary, which is `to` if that is known. If there are `proxies`, which hold back new transactions, the running
+/// ones finish first; see [`Session::drain`](matriarch_postgres::Session::drain).
 pub(super) async fn hand_over(
     ops: &PostgresOps,
     to: Option<&MemberName>,
-    proxies: Option<usize>,
+    proxies: usize,
     timeout: Duration,
 ) -> Result<(), Failure> {
+    if proxies > 0 {
+        drain(ops, proxies).await;
+    }
+    stop_for(ops, to, ARCHIVER_MS, timeout).await
+}
+
+/// Lets running transactions finish, and the proxies read the state of their sessions.
+pub(super) async fn drain(ops: &PostgresOps, proxies: usize) {
     let postmaster = ops.guard.watch().latest().postmaster;
-    if let Some(proxies) = proxies
-        && let Err(why) = ops.session.drain(postmaster, proxies).await
-    {
+    if let Err(why) = ops.session.drain(postmaster, proxies).await {
         tracing::debug!("{why}");
     }
-    stop_for(ops, to, to.is_some(), timeout).await
 }
 
 /// Stops PostgreSQL by a fast shutdown, or at once if that takes longer than `timeout`.
 pub(super) async fn stop(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
-    stop_for(ops, None, false, timeout).await
+    stop_for(ops, None, u64::MAX, timeout).await
 }
 
-/// Like [`stop`]. `next` is the next primary, if it is known.
-pub(super) async fn stop_for(
+async fn stop_for(
     ops: &PostgresOps,
     next: Option<&MemberName>,
-    has_successor: bool,
+    archiver_ms: u64,
     timeout: Duration,
 ) -> Result<(), Failure> {
     ops.scripts().before_stop().await;
     let unneeded = ops.session.unneeded_senders(next).await;
-    let archiver_ms = if has_successor { ARCHIVER_MS } else { u64::MAX };
     shut_down(ops, unneeded, archiver_ms, timeout).await
 }
 

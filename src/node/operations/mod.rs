@@ -238,11 +238,11 @@ async fn perform(
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
             Stop::Leaving {
                 patience_s,
-                has_standby,
-            } => demote::stop_for(&ops, None, has_standby, Duration::from_secs(patience_s)).await,
+                has_standby: true,
+            } => demote::hand_over(&ops, None, successors.proxies(), Duration::from_secs(patience_s)).await,
+            Stop::Leaving { patience_s, .. } => demote::stop(&ops, Duration::from_secs(patience_s)).await,
             Stop::Switchover { to, .. } => {
-                let proxies = Some(successors.proxies()).filter(|count| *count > 0);
-                demote::hand_over(&ops, Some(&to), proxies, STOP_PRIMARY).await
+                demote::hand_over(&ops, Some(&to), successors.proxies(), STOP_PRIMARY).await
             }
             Stop::Restart(_) => {
                 ops.filter.forget_refused().await;

@@ -236,7 +236,8 @@ pub(in crate::node) async fn stop(
         let tables = ops.session.contents().table_files().await?;
         let decoded = ops.session.contents().oldest_decoded().await?;
         let collations = ops.session.contents().collations(change.upgrade.serving).await?;
-        demote::hand_over(ops, None, Some(proxies), STOP_IN_PLACE).await?;
+        demote::drain(ops, proxies).await;
+        demote::stop(ops, STOP_IN_PLACE).await?;
         if archives {
             require_archived(ops, Duration::ZERO).await?;
         }
