@@ -186,6 +186,7 @@ chaos-sim:
 ## ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/harness/chaos --list).
 ## PGBOUNCER=path names the nodes' PgBouncer, version 1.22 or later; by default one is downloaded from Debian.
 ## PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
+## VIP=primary gives the virtual IP to the primary, instead of a proxy.
 ## UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
 MINUTES ?= 2
 chaos: harness
@@ -196,6 +197,7 @@ chaos: harness
 	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	$(HARNESS)/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+	  $(if $(filter primary,$(VIP)),--vip-at-primary) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
 

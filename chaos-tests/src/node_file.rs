@@ -24,6 +24,8 @@ pub struct Options {
     pub round_trip_ms: u64,
     /// In the production profile: Matriarch takes the backups, instead of the operator's own pgBackRest configuration.
     pub takes_backups: bool,
+    /// In the production profile: which node has the virtual IP.
+    pub vip_role: matriarch_core::config::VipRole,
     /// Only the witness votes: the others have no `self_addr`.
     pub only_witness_votes: bool,
     /// `synchronous_mode`; `None` is written as `off`. Strict mode is off unless `dcs` sets it.
@@ -66,6 +68,7 @@ impl Default for Options {
             sites: &[],
             round_trip_ms: 0,
             takes_backups: false,
+            vip_role: matriarch_core::config::VipRole::Primary,
             only_witness_votes: false,
             synchronous_mode: None,
             disk_mib: None,

@@ -18,6 +18,7 @@ use matriarch_chaos::chaos::run::{self, Plan, Run};
 use matriarch_chaos::chaos::testbed::{Profile, Testbed};
 use matriarch_chaos::chaos::verdict::Mode;
 use matriarch_chaos::chaos::{report, soak, upgrade};
+use matriarch_core::config::VipRole;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -52,6 +53,9 @@ struct Arguments {
     /// The kind of cluster. PG_BIN and PGBACKREST in the environment choose the binaries.
     #[arg(long, value_enum, default_value = "production")]
     profile: ProfileName,
+    /// Give the virtual IP of the production profile to the primary, instead of a proxy.
+    #[arg(long)]
+    vip_at_primary: bool,
     /// 2 adds a standby cluster to the production profile.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     sites: u8,
@@ -123,6 +127,11 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     let options = Options {
         ttl: TTL_S,
         takes_backups: arguments.backups,
+        vip_role: if arguments.vip_at_primary {
+            VipRole::Primary
+        } else {
+            VipRole::Proxy
+        },
         synchronous_mode: mode.setting(),
         dcs: vec!["primary_hang_cooldown: 0".to_owned()],
         ..Options::default()

@@ -5,9 +5,10 @@
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::Error;
 use crate::chaos::fault::{Fault, InjectedFault};
-use crate::chaos::production::{VIRTUAL_IP, poll};
+use crate::chaos::production::{VIRTUAL_IP, application, poll};
 use crate::chaos::testbed::{Testbed, seconds};
 use matriarch_base::clock::boot_ns;
+use matriarch_core::config::VipRole;
 use matriarch_core::health::Health;
 use matriarch_core::procedure::status::{Procedures, RunState};
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
+use tokio_postgres_rustls::MakeRustlsConnect;
 
 pub(super) const NS: u64 = 1_000_000_000;
 /// The longest pause of commits that the fault of the primary may cause, and that of a standby.
@@ -29,7 +31,7 @@ const OBSERVED: Duration = Duration::from_secs(4);
 /// Injects a fault that [hits one node](Fault::hits_one_node), and makes both checks while it lasts.
 pub(super) async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let (primary, _) = await_proven(testbed).await?;
-    let client = Client::start(Client::addresses(testbed));
+    let client = Client::start(Client::targets(testbed));
     let server = client.await_commit(0).await?;
     let mut injected = fault.inject(testbed, pick).await?;
     tokio::time::sleep(OBSERVED).await;
@@ -83,6 +85,15 @@ pub async fn await_proven(testbed: &Testbed) -> Result<(usize, usize), Error> {
     .await
 }
 
+/// Where and how a [`Client`] logs in.
+#[derive(Clone)]
+pub enum Target {
+    /// As the superuser, to PostgreSQL at this address.
+    Server(Ipv4Addr),
+    /// As the application, to the proxy at the virtual IP.
+    Proxy(MakeRustlsConnect),
+}
+
 /// Tries five times a second to commit in a new session.
 pub struct Client {
     /// When each commit was acknowledged, and the start time of its server.
@@ -92,25 +103,28 @@ pub struct Client {
 
 impl Client {
     /// The virtual IP if there is one, and otherwise all nodes.
-    pub fn addresses(testbed: &Testbed) -> Vec<Ipv4Addr> {
-        match testbed.production {
-            Some(_) => vec![VIRTUAL_IP],
-            None => testbed.cluster.nodes.iter().map(|node| node.ip).collect(),
+    pub fn targets(testbed: &Testbed) -> Vec<Target> {
+        match &testbed.production {
+            Some(production) if production.vip_role == VipRole::Proxy => {
+                vec![Target::Proxy(MakeRustlsConnect::new((*production.tls).clone()))]
+            }
+            Some(_) => vec![Target::Server(VIRTUAL_IP)],
+            None => Vec::from_iter(testbed.cluster.nodes.iter().map(|node| Target::Server(node.ip))),
         }
     }
 
-    /// Starts a client that tries all these addresses.
-    pub fn start(addresses: Vec<Ipv4Addr>) -> Self {
+    /// Starts a client that tries all of these.
+    pub fn start(targets: Vec<Target>) -> Self {
         let commits = Arc::<Mutex<Vec<_>>>::default();
         let shared = Arc::clone(&commits);
         let task = JoinSet::from_iter([async move {
             let mut attempts = JoinSet::new();
             loop {
-                for address in addresses.clone() {
+                for target in targets.clone() {
                     let commits = Arc::clone(&shared);
                     attempts.spawn(async move {
                         if let Ok(Some(server)) =
-                            tokio::time::timeout(Duration::from_secs(3), commit(address)).await
+                            tokio::time::timeout(Duration::from_secs(3), commit(target)).await
                         {
                             commits.lock().unwrap().push((boot_ns(), server));
                         }
@@ -118,7 +132,7 @@ impl Client {
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 // Blocked sessions must not use up the server's connections.
-                while attempts.len() >= 4 * addresses.len() {
+                while attempts.len() >= 4 * targets.len() {
                     attempts.join_next().await;
                 }
             }
@@ -171,15 +185,19 @@ impl Client {
 }
 
 /// Commits a WAL record, and returns the start time of the server.
-async fn commit(address: Ipv4Addr) -> Option<String> {
+async fn commit(target: Target) -> Option<String> {
     const SQL: &str = "SELECT pg_postmaster_start_time(), pg_logical_emit_message(true, 'chaos', '') WHERE NOT pg_is_in_recovery()";
-    let mut connection = JoinSet::new();
-    let messages = connect(address, &mut connection)
-        .await
-        .ok()?
-        .simple_query(SQL)
-        .await
-        .ok()?;
+    let mut tasks = JoinSet::new();
+    let session = match target {
+        Target::Server(address) => connect(address, &mut tasks).await.ok()?,
+        Target::Proxy(tls) => {
+            let login = application::login(&[VIRTUAL_IP], application::PROXY_PORT, "postgres");
+            let (session, connection) = login.connect(tls).await.ok()?;
+            tasks.spawn(async move { drop(connection.await) });
+            session
+        }
+    };
+    let messages = session.simple_query(SQL).await.ok()?;
     messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
         _ => None,

@@ -8,10 +8,12 @@ use crate::chaos::Error;
 use crate::chaos::availability::{Client, NS, STANDBY_BOUND_S, await_proven, connect};
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::network::{Direction, PacketLoss, Port};
+use crate::chaos::production::VIRTUAL_IP;
 use crate::chaos::testbed::{NODES, Testbed, seconds};
 use crate::processes;
 use matriarch_base::clock::boot_ns;
 use matriarch_core::cluster::Code;
+use matriarch_core::config::VipRole;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -48,6 +50,8 @@ enum Impairment {
 enum Target {
     Primary,
     RaftLeader,
+    /// The node that has the virtual IP.
+    Holder,
     /// Either standby.
     Standby,
     Any,
@@ -55,11 +59,12 @@ enum Target {
 }
 
 impl Target {
-    fn nodes(self, primary: usize, leader: usize, pick: u64) -> Vec<usize> {
+    fn nodes(self, testbed: &Testbed, (primary, leader): (usize, usize), pick: u64) -> Vec<usize> {
         let pick = usize::try_from(pick % 6).unwrap();
         match self {
             Self::Primary => vec![primary],
             Self::RaftLeader => vec![leader],
+            Self::Holder => vec![testbed.network.holder(VIRTUAL_IP).unwrap_or(primary)],
             Self::Standby => vec![(primary + 1 + pick % 2) % NODES],
             Self::Any => vec![pick % NODES],
             Self::All => (0..NODES).collect(),
@@ -74,6 +79,8 @@ enum Effect {
     Replacement,
     Condition(Code),
     LeadershipMoves,
+    /// Another node has the virtual IP.
+    AddressMoves,
     NoReaders,
     /// The stopped or broken process is gone, and its successor works.
     Restart,
@@ -83,13 +90,13 @@ enum Effect {
 /// [`Effect::Replacement`], the primary's server must keep running.
 struct Case(Impairment, Target, u64, &'static [(Effect, u64)]);
 
-fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
+fn case(fault: Fault, is_synchronous: bool, vip_role: VipRole) -> Option<Case> {
     use Effect::{Condition, LeadershipMoves, NoReaders, Replacement, Restart};
     use Impairment::{
         BlockPostgres, DownClientLink, FreezeDisk, LimitDisk, LockCatalogs, LosePackets, RemoveSharedMemory,
         StopPostmaster, StopProxy, Storm, UseAllConnections,
     };
-    use Target::{All, Any, Primary, RaftLeader, Standby};
+    use Target::{All, Any, Holder, Primary, RaftLeader, Standby};
     let blocked = |loss| {
         if is_synchronous {
             Case(BlockPostgres(loss), Primary, 0, &[(Replacement, 30)])
@@ -102,12 +109,16 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
             )
         }
     };
+    let unreachable: &[_] = match vip_role {
+        VipRole::Primary => &[(Replacement, 8)],
+        VipRole::Proxy => &[(Effect::AddressMoves, 8)],
+    };
     Some(match fault {
         Fault::HungDisk => Case(FreezeDisk, Primary, 0, &[(Replacement, 15)]),
         Fault::HungPostmaster => Case(StopPostmaster, Primary, 0, &[(Replacement, 15)]),
         Fault::NoSharedMemory => Case(RemoveSharedMemory, Primary, 0, &[(Replacement, 15)]),
-        Fault::ClientLink => Case(DownClientLink, Primary, 0, &[(Replacement, 8)]),
-        Fault::SilentClientLink => Case(Impairment::MuteClientLink, Primary, 0, &[(Replacement, 8)]),
+        Fault::ClientLink => Case(DownClientLink, Holder, 0, unreachable),
+        Fault::SilentClientLink => Case(Impairment::MuteClientLink, Holder, 0, unreachable),
         Fault::BlockedPort => blocked(PacketLoss::All),
         Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),
@@ -136,7 +147,7 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::HungProxy => Case(StopProxy, Any, 0, &[(Restart, 15)]),
         Fault::BriefDiskHang => Case(FreezeDisk, Primary, 6, &[]),
         Fault::AllDisksHang => Case(FreezeDisk, All, 15, &[]),
-        Fault::BriefClientLink => Case(DownClientLink, Primary, 2, &[]),
+        Fault::BriefClientLink => Case(DownClientLink, Holder, 2, &[]),
         Fault::AllClientLinks => Case(DownClientLink, All, 8, &[]),
         Fault::LightLoss => Case(LosePackets(10), All, 15, &[]),
         Fault::SlowStandbyDisk => Case(LimitDisk, Standby, 15, &[]),
@@ -152,17 +163,17 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
 
 /// Whether this file injects the fault.
 pub fn is_gray(fault: Fault) -> bool {
-    case(fault, true).is_some()
+    case(fault, true, VipRole::Primary).is_some()
 }
 
 /// Injects one of these faults, and undoes it. A missing or late effect is a violation.
 pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let is_synchronous = testbed.cluster.options.synchronous_mode.is_some();
     let Case(impairment, target, least_s, effects) =
-        case(fault, is_synchronous).ok_or("not a partial failure")?;
+        case(fault, is_synchronous, testbed.cluster.options.vip_role).ok_or("not a partial failure")?;
     let (primary, leader) = await_proven(testbed).await?;
-    let nodes = target.nodes(primary, leader, pick);
-    let client = Client::start(Client::addresses(testbed));
+    let nodes = target.nodes(testbed, (primary, leader), pick);
+    let client = Client::start(Client::targets(testbed));
     let server = client.await_commit(0).await?;
     let mut injected = InjectedFault::new(fault, nodes.clone(), String::new(), Vec::new());
     let is_throttled = target == Target::Primary && matches!(impairment, Impairment::LimitDisk);
@@ -221,6 +232,13 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         "new sessions paused for {:.1} s",
         seconds(client.longest_pause())
     ));
+    if client.servers() > 1 {
+        notes.extend(
+            recorded_pause_ms(testbed)
+                .await
+                .map(|ms| format!("{ms} ms were recorded")),
+        );
+    }
     injected.evidence = format!("{impairment:?} on {nodes:?}: {}", notes.join(", "));
     testbed.violations.extend(
         violations
@@ -228,6 +246,13 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             .map(|violation| format!("{}: {violation}", fault.name())),
     );
     Ok(injected)
+}
+
+/// The write pause in the record of the last change of primary.
+async fn recorded_pause_ms(testbed: &Testbed) -> Option<u64> {
+    let primary = testbed.cluster.primary().await?;
+    let explained = testbed.cluster.nodes[primary].rest.get_json("/explain").await?;
+    explained["changes"].as_array()?.last()?["pause_ms"].as_u64()
 }
 
 /// Watches the kernel's count of the sectors that a block device has written.
@@ -269,8 +294,9 @@ pub async fn apply_during(
     (primary, leader): (usize, usize),
     wait: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let Case(impairment, target, ..) = case(fault, true).ok_or("not a partial failure")?;
-    let nodes = target.nodes(primary, leader, 0);
+    let Case(impairment, target, ..) =
+        case(fault, true, testbed.cluster.options.vip_role).ok_or("not a partial failure")?;
+    let nodes = target.nodes(testbed, (primary, leader), 0);
     let _harmed = ActiveImpairment::new(testbed, impairment, &nodes).await?;
     wait.await;
     Ok(())
@@ -440,6 +466,11 @@ impl<'a> ActiveImpairment<'a> {
                 .await
                 .is_some_and(|all| all.iter().any(|condition| condition.code == code)),
             Effect::LeadershipMoves => cluster.raft_leader().await.is_some_and(|leader| leader != index),
+            Effect::AddressMoves => self
+                .testbed
+                .network
+                .holder(VIRTUAL_IP)
+                .is_some_and(|holder| holder != index),
             Effect::NoReaders => matches!(node.rest.get("/replica").await, Some((503, _))),
             Effect::Restart => {
                 let is_down = |code| {

@@ -103,7 +103,7 @@ async fn check_prediction(testbed: &mut Testbed, primary: usize) -> Result<Injec
         ));
     }
     let archives = node.postgres.sql("SHOW archive_command").await?.contains('%');
-    let client = Client::start(Client::addresses(testbed));
+    let client = Client::start(Client::targets(testbed));
     let mut injected = inject_process::inject(Fault::KillPrimary, testbed, 0).await?;
     let recovered = async {
         client.await_commit(injected.since + NS).await?;

@@ -192,6 +192,18 @@ impl Network {
         home.run("ip", &["link", "set", CLIENT_INTERFACE, "up"]).map(drop)
     }
 
+    /// The node that has this address, if exactly one has.
+    pub fn holder(&self, address: Ipv4Addr) -> Option<usize> {
+        let has = |node: &usize| {
+            let listed = self.nodes[*node].run("ip", &["-o", "addr", "show", "to", &address.to_string()]);
+            listed.is_ok_and(|text| !text.is_empty())
+        };
+        match Vec::from_iter((0..self.nodes.len()).filter(has))[..] {
+            [holder] => Some(holder),
+            _ => None,
+        }
+    }
+
     /// Drops all packets from and to a node, until the cut of this name is healed.
     pub fn isolate(&self, name: &str, node: usize) -> Result<(), Error> {
         let others = (0..self.nodes.len())

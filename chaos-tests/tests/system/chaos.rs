@@ -357,6 +357,7 @@ fn no_node_accepts_writes_after_the_lease_expires_in_a_full_partition() {
 #[test]
 fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail() {
     let options = Options {
+        vip_role: matriarch_core::config::VipRole::Proxy,
         synchronous_mode: Mode::Quorum.setting(),
         ..Options::default()
     };
@@ -393,7 +394,7 @@ async fn a_blocked_client_is_reported(production: &Production) {
     let block = "CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'; \
                  CREATE TRIGGER block BEFORE INSERT ON judge EXECUTE FUNCTION block()";
     sql(primary, "billing", block).await;
-    let application = Application::start(&production.tls);
+    let application = Application::start(production);
     // Two of the application's clients use this database.
     let are_blocked = "count(DISTINCT substr(query, 1, 27)) = 2 FROM pg_stat_activity WHERE datname = 'billing' AND wait_event = 'PgSleep'";
     primary

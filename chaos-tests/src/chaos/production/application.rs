@@ -1,17 +1,18 @@
 //! Application clients: an ordinary role, TLS and SCRAM, through the virtual IP, the proxies and PgBouncer, without a statement timeout.
 //!
 //! A statement is never given up. If it takes long, its client continues on a new connection and the statement stays pending, so
-//! one that would never return is found at the end of the run.
+//! one that would never return is found at the end of the run. At the virtual IP, it must not even outlast the outage.
 
-use super::{DATABASES, VIRTUAL_IP};
+use super::{DATABASES, Production, VIRTUAL_IP};
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::network;
 use crate::chaos::testbed::{NODES, seconds};
 use crate::generated::PGBOUNCER_PORT;
 use crate::node_file::PASSWORD;
 use matriarch_base::clock::boot_ns;
-use rustls::ClientConfig;
+use matriarch_core::config::VipRole;
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -23,9 +24,12 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 pub const USER: &str = "app";
 /// The table in each of the application's databases.
 pub const TABLE: &str = "CREATE TABLE judge (writer int, seq bigint, PRIMARY KEY (writer, seq))";
-const PROXY_PORT: u16 = 5_000;
+/// The proxy's port for writers.
+pub const PROXY_PORT: u16 = 5_000;
 /// After this time a client opens another connection.
 const SLOW: Duration = Duration::from_secs(5);
+/// A statement at the virtual IP is left behind if its client has committed for this long on a later connection, ns.
+const LEFT_BEHIND_NS: u64 = 4_000_000_000;
 /// Pause after each statement and each failed connection attempt.
 const PACE: Duration = Duration::from_millis(40);
 
@@ -73,6 +77,14 @@ impl Kind {
         }
     }
 
+    /// With `role: proxy`, the PostgreSQL at the virtual IP may be a standby.
+    fn for_role(mut self, role: VipRole) -> Self {
+        if role == VipRole::Proxy && self.route == Route::VirtualIp {
+            self.route = Route::VirtualIpProxy;
+        }
+        self
+    }
+
     async fn connect(self, tls: MakeRustlsConnect) -> Option<Client> {
         let (addresses, port) = match self.route {
             Route::VirtualIp => (vec![VIRTUAL_IP], POSTGRES_PORT),
@@ -81,18 +93,7 @@ impl Kind {
             Route::AnyPgbouncer => ((0..NODES).map(network::ip).collect(), PGBOUNCER_PORT),
             Route::VirtualIpPgbouncer => (vec![VIRTUAL_IP], PGBOUNCER_PORT),
         };
-        let mut config = Config::new();
-        for address in addresses {
-            // The only name that the certificates of all nodes have.
-            config.host("localhost").hostaddr(address.into());
-        }
-        config
-            .port(port)
-            .user(USER)
-            .password(PASSWORD)
-            .dbname(self.database)
-            .ssl_mode(SslMode::Require)
-            .connect_timeout(Duration::from_secs(1));
+        let mut config = login(&addresses, port, self.database);
         if self.has_keepalives {
             config
                 .keepalives_idle(Duration::from_secs(5))
@@ -117,11 +118,30 @@ impl Kind {
     }
 }
 
+/// How the application logs in.
+pub fn login(addresses: &[Ipv4Addr], port: u16, database: &str) -> Config {
+    let mut config = Config::new();
+    for address in addresses {
+        // The only name that the certificates of all nodes have.
+        config.host("localhost").hostaddr((*address).into());
+    }
+    config
+        .port(port)
+        .user(USER)
+        .password(PASSWORD)
+        .dbname(database)
+        .ssl_mode(SslMode::Require)
+        .connect_timeout(Duration::from_secs(1));
+    config
+}
+
 /// Rows are identified by the index of their client and the time at which they were sent.
 #[derive(Default)]
 struct Journal {
     pending: BTreeSet<(usize, u64)>,
     acknowledged: Vec<Row>,
+    /// The statements whose client has gone on without them, and when they returned.
+    slow: Vec<((usize, u64), u64)>,
 }
 
 /// An acknowledged row. Times are nanoseconds of the boot-time clock.
@@ -144,26 +164,31 @@ pub struct Outcome {
     pub acknowledged: Vec<Row>,
     /// A message for each statement that has not returned.
     pub hanging: Vec<String>,
+    /// A message for each statement at the virtual IP that kept waiting while its client committed on another connection.
+    pub left_behind: Vec<String>,
 }
 
 /// The running clients.
 pub struct Application {
     journal: Arc<Mutex<Journal>>,
+    kinds: [Kind; CLIENTS.len()],
     clients: JoinSet<()>,
     started: u64,
 }
 
 impl Application {
     /// Starts the clients.
-    pub fn start(tls: &ClientConfig) -> Self {
+    pub fn start(production: &Production) -> Self {
         let journal = Arc::<Mutex<Journal>>::default();
         let mut clients = JoinSet::new();
-        for writer in 0..CLIENTS.len() {
-            let tls = MakeRustlsConnect::new(tls.clone());
-            clients.spawn(write_rows(writer, tls, Arc::clone(&journal)));
+        let kinds = CLIENTS.map(|kind| kind.for_role(production.vip_role));
+        for (writer, kind) in kinds.into_iter().enumerate() {
+            let tls = MakeRustlsConnect::new((*production.tls).clone());
+            clients.spawn(write_rows(writer, kind, tls, Arc::clone(&journal)));
         }
         Self {
             journal,
+            kinds,
             clients,
             started: boot_ns(),
         }
@@ -182,7 +207,7 @@ impl Application {
             if waiting.is_empty() || Duration::from_nanos(boot_ns() - started) > timeout {
                 return waiting
                     .into_iter()
-                    .map(|writer| CLIENTS[writer].describe())
+                    .map(|writer| self.kinds[writer].describe())
                     .collect();
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -204,20 +229,39 @@ impl Application {
         let mut outcome = Outcome::default();
         for &(writer, sent) in &journal.pending {
             let (client, at) = (
-                CLIENTS[writer].describe(),
+                self.kinds[writer].describe(),
                 seconds(sent.saturating_sub(self.started)),
             );
             outcome.hanging.push(format!(
                 "{client} still waits for the statement sent at {at:.1} s"
             ));
         }
+        let pending = journal.pending.iter().map(|statement| (*statement, u64::MAX));
+        for ((writer, sent), returned) in pending.chain(journal.slow.iter().copied()) {
+            let is_meanwhile =
+                |row: &&Row| row.writer == writer && row.sent > sent && row.acknowledged < returned;
+            let meanwhile = Vec::from_iter(journal.acknowledged.iter().filter(is_meanwhile));
+            // Later outages do not count as service.
+            let served = meanwhile
+                .array_windows()
+                .map(|[one, next]| next.acknowledged.saturating_sub(one.acknowledged));
+            let served_ns: u64 = served.filter(|ns| seconds(*ns) < 1.0).sum();
+            let kind = self.kinds[writer];
+            if served_ns > LEFT_BEHIND_NS && !matches!(kind.route, Route::AnyProxy | Route::AnyPgbouncer) {
+                outcome.left_behind.push(format!(
+                    "{} waited for the statement sent at {:.1} s, while a later connection committed for {:.1} s",
+                    kind.describe(),
+                    seconds(sent.saturating_sub(self.started)),
+                    seconds(served_ns)
+                ));
+            }
+        }
         outcome.acknowledged.clone_from(&journal.acknowledged);
         outcome
     }
 }
 
-async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Journal>>) {
-    let kind = CLIENTS[writer];
+async fn write_rows(writer: usize, kind: Kind, tls: MakeRustlsConnect, journal: Arc<Mutex<Journal>>) {
     let sleep_s = if kind.has_keepalives { 0.0 } else { 0.2 };
     loop {
         tokio::time::sleep(5 * PACE).await;
@@ -235,6 +279,9 @@ async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Jo
                 let is_committed = client.batch_execute(&sql).await.is_ok();
                 let mut journal = journal.lock().unwrap();
                 journal.pending.remove(&row);
+                if Duration::from_nanos(boot_ns() - sent) > SLOW {
+                    journal.slow.push((row, boot_ns()));
+                }
                 journal.acknowledged.extend(is_committed.then(|| Row {
                     database: kind.database,
                     writer,

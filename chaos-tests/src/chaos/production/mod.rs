@@ -32,6 +32,7 @@ use crate::chaos::network::Network;
 use crate::cluster::{STARTUP_S, TestCluster};
 use archive::Archive;
 use matriarch_base::clock::boot_ns;
+use matriarch_core::config::VipRole;
 use node_files::NodeFiles;
 use operator::Terminal;
 use rustls::ClientConfig;
@@ -43,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use subscriber::Subscriber;
 
-/// The virtual IP, which the primary holds.
+/// The virtual IP.
 pub const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 /// The application's databases. Each has the table `judge`; the first one is published to the subscriber.
 pub const DATABASES: [&str; 2] = ["orders", "billing"];
@@ -71,6 +72,8 @@ pub struct Production {
     pub terminals: Vec<Terminal>,
     /// Verifies the certificates of both sites.
     pub tls: Arc<ClientConfig>,
+    /// Which node has the virtual IP.
+    pub vip_role: VipRole,
     dir: PathBuf,
 }
 
@@ -94,6 +97,7 @@ impl Production {
             terminals: Terminal::on_each_node(cluster, network, 0),
             archive,
             tls,
+            vip_role: cluster.options.vip_role,
             dir,
         })
     }

@@ -1,6 +1,6 @@
 //! Node files from `matriarch init --pgbouncer`, with the additions that the documentation describes.
 //!
-//! Added: the primary's virtual IP, pgBackRest, logical decoding and the second site. Changed to fit one machine: paths, ports,
+//! Added: the virtual IP, pgBackRest, logical decoding and the second site. Changed to fit one machine: paths, ports,
 //! memory, and WAL segments of 1 MB, so that a light load fills many. One `pg_hba.conf` line trusts the checker. Impaired
 //! primaries are replaced without a cooldown.
 
@@ -12,6 +12,7 @@ use crate::cluster::TestCluster;
 use crate::generated;
 use crate::node::{Node, matriarch_binary};
 use crate::plain;
+use matriarch_core::config::VipRole;
 use rustls::ClientConfig;
 use serde_json::{Value, json};
 use std::fs;
@@ -46,8 +47,13 @@ impl<'a> NodeFiles<'a> {
         standby: Option<&mut TestCluster>,
     ) -> Result<Arc<ClientConfig>, Error> {
         let mut files = self.generate(cluster, SCOPE)?;
+        let role = match cluster.options.vip_role {
+            VipRole::Primary => "primary",
+            VipRole::Proxy => "proxy",
+        };
         for file in files.iter_mut().take(cluster.data_nodes().len()) {
-            file["vip"] = json!({"address": format!("{VIRTUAL_IP}/24"), "interface": CLIENT_INTERFACE});
+            file["vip"] =
+                json!({"address": format!("{VIRTUAL_IP}/24"), "interface": CLIENT_INTERFACE, "role": role});
         }
         let Some(standby) = standby else {
             return self.write(cluster, &files);

@@ -35,7 +35,7 @@ impl Workload {
         let terminals = production.terminals.clone();
         let actions = plan.actions.clone();
         Self {
-            application: Application::start(&production.tls),
+            application: Application::start(production),
             operator: Some(Operator::start(
                 terminals,
                 actions,
@@ -90,6 +90,7 @@ impl Finished {
         verdict: &mut Verdict,
     ) {
         verdict.add_violations("a client hangs", &self.application.hanging);
+        verdict.add_violations("a client was left behind", &self.application.left_behind);
         verdict.add_violations("the application could not write in the end", &self.unserved);
         verdict.count(
             "application rows acknowledged",

@@ -213,16 +213,7 @@ impl<'a> Site<'a> {
     }
 
     fn holder(&self) -> Option<usize> {
-        let has = |node: &usize| {
-            let listed = self
-                .testbed
-                .network
-                .node(*node)
-                .run("ip", &["-o", "addr", "show", "to", &VIRTUAL_IP.to_string()]);
-            listed.is_ok_and(|text| !text.is_empty())
-        };
-        let holders = Vec::from_iter((0..3).filter(has));
-        holders.first().copied().filter(|_| holders.len() == 1)
+        self.testbed.network.holder(VIRTUAL_IP)
     }
 
     /// Switches over until the primary is the holder, or is not. Returns both.

@@ -7,7 +7,7 @@ use super::patroni::{self, Patroni, Programs, Timings};
 use super::system::{System, until};
 use crate::{seconds, spread};
 use matriarch_base::clock::boot_ns;
-use matriarch_chaos::chaos::availability::{Client, await_proven};
+use matriarch_chaos::chaos::availability::{Client, Target, await_proven};
 use matriarch_chaos::chaos::fault::Fault;
 use matriarch_chaos::chaos::network::CLIENT_INTERFACE;
 use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool};
@@ -61,14 +61,14 @@ async fn cells(
     programs: Option<&Programs>,
     trials: usize,
 ) -> Result<Vec<String>, Error> {
-    let (peer, addresses) = match programs {
+    let (peer, targets) = match programs {
         Some(programs) => {
             let patroni = Patroni::new(programs, &Timings::LEAST, "quorum", Some(testbed))?;
             (Some(System::direct(patroni)?), add_client_addresses(testbed)?)
         }
         None => {
             testbed.start_with_stanza().await?;
-            (None, Client::addresses(testbed))
+            (None, Client::targets(testbed))
         }
     };
     let mut cells = Vec::new();
@@ -80,7 +80,7 @@ async fn cells(
                 Some(peer) => peer.await_roles().await?,
                 None => await_proven(testbed).await?,
             };
-            let client = Client::start(addresses.clone());
+            let client = Client::start(targets.clone());
             client.await_commit(0).await?;
             inject_gray::apply_during(fault, testbed, roles, async {
                 changes += usize::from(
@@ -104,7 +104,7 @@ async fn cells(
 }
 
 /// Gives each node an address of its own on a second interface.
-fn add_client_addresses(testbed: &Testbed) -> Result<Vec<Ipv4Addr>, Error> {
+fn add_client_addresses(testbed: &Testbed) -> Result<Vec<Target>, Error> {
     let add = |node: u8| {
         let address = Ipv4Addr::new(10, 77, 0, 21 + node);
         testbed.network.add_client_link(node.into())?;
@@ -112,7 +112,7 @@ fn add_client_addresses(testbed: &Testbed) -> Result<Vec<Ipv4Addr>, Error> {
             "ip",
             &["addr", "add", &address.to_string(), "dev", CLIENT_INTERFACE],
         )?;
-        Ok(address)
+        Ok(Target::Server(address))
     };
     (0..3).map(add).collect()
 }
