@@ -267,7 +267,9 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
         None if view.now.since(view.facts.begun) < Facts::patience_ms(&view.facts.settings) => return None,
         None => None,
     };
-    view.fresh_report(name).is_none().then_some(())?;
+    if view.fresh_report(name).is_some() {
+        return None;
+    }
     // Without a Raft leader all reports grow old, also that of a voter which this node still hears.
     let raft = &view.facts.raft;
     let is_heard = !view.facts.is_fresh(view.now)

@@ -246,7 +246,9 @@ impl Route {
                     .first()
                     .filter(|_| self.selection == Selection::Proxy || self.hosts.len() == 1)?;
                 // It does not decode the characters that are reserved in a URL's path.
-                (!database.contains(['?', '#'])).then_some(())?;
+                if database.contains(['?', '#']) {
+                    return None;
+                }
                 let url_database = utf8_percent_encode(database, NODE_PATH);
                 // It never falls back to a connection without TLS.
                 let tls = if self.sslmode == ClientTls::Prefer {

@@ -52,7 +52,9 @@ pub fn check(data_dir: &Path, need: DiskUse) -> DiskCheck {
 fn filling_backlog(wal: &Path) -> Option<u64> {
     let stat = statvfs(wal).ok()?;
     let size = stat.blocks().saturating_mul(stat.fragment_size());
-    (size > 0 && free_in(wal)? < RETURN_NEEDS).then_some(())?;
+    if size == 0 || free_in(wal)? >= RETURN_NEEDS {
+        return None;
+    }
     let marks = std::fs::read_dir(wal.join("archive_status")).ok()?.flatten();
     let queued = marks.filter_map(|mark| {
         wal.join(mark.file_name().to_str()?.strip_suffix(".ready")?)

@@ -24,7 +24,9 @@ impl Gap {
             if let Some((before, at, hung_ms)) = self.served
                 && before < mine
             {
-                has_address(facts).then_some(())?;
+                if !has_address(facts) {
+                    return None;
+                }
                 self.measured = Some((mine, now.since(at) + hung_ms));
                 log_change(facts, mine, now.since(at) + hung_ms);
             }

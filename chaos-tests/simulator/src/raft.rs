@@ -181,7 +181,9 @@ impl Raft {
 
     /// Appends a command; returns its index and term.
     pub fn propose(&mut self, command: Rc<Command>, now: u64) -> Option<(usize, u64, Out)> {
-        matches!(self.role, Role::Leader(_)).then_some(())?;
+        if !matches!(self.role, Role::Leader(_)) {
+            return None;
+        }
         let entry = Entry {
             term: self.term,
             node: self.me,

@@ -93,7 +93,9 @@ async fn page_data(node: &Node) -> Option<Value> {
     while !line.starts_with("data: ") {
         line.clear();
         let read = tokio::time::timeout(Duration::from_secs(5), stream.read_line(&mut line)).await;
-        (read.ok()?.ok()? > 0).then_some(())?;
+        if read.ok()?.ok()? == 0 {
+            return None;
+        }
     }
     serde_json::from_str(line.strip_prefix("data: ")?).ok()
 }

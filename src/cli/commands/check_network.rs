@@ -300,7 +300,9 @@ pub(super) fn standbys(
     postgres: &Postgres,
 ) -> Option<()> {
     let section = config.postgresql.as_ref()?;
-    (host_of(&config.raft.self_addr)? == section.connect.host).then_some(())?;
+    if host_of(&config.raft.self_addr)? != section.connect.host {
+        return None;
+    }
     let hosts = Vec::from_iter(
         config
             .raft

@@ -35,7 +35,9 @@ fn server_files(
             .or_else(own)
             .filter(|value| !value.is_empty())
     };
-    config::boolean(&value("ssl")?)?.then_some(())?;
+    if !config::boolean(&value("ssl")?)? {
+        return None;
+    }
     let names = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file"].into_iter();
     let files = names.filter_map(|name| Some((name, section.data_dir.join(value(name)?))));
     // A file in the data directory arrives with the clone.

@@ -282,7 +282,9 @@ pub(super) fn read(
     scope: &str,
     name: &str,
 ) -> Option<BackupConfig> {
-    reader.root().has_key("backup").then_some(())?;
+    if !reader.root().has_key("backup") {
+        return None;
+    }
     let repository = reader
         .required("backup.repository")
         .trim_end_matches('/')
@@ -500,7 +502,9 @@ fn discards(archive_command: &str) -> bool {
 /// The parameter by which a primary with these parameters archives WAL, and its value; `None` if it does not.
 pub fn archive_method(parameters: &BTreeMap<String, String>) -> Option<(&'static str, &str)> {
     let is_off = |mode: &String| ["off", "false", "no", "0"].contains(&mode.to_ascii_lowercase().as_str());
-    (!parameters.get("archive_mode").is_some_and(is_off)).then_some(())?;
+    if parameters.get("archive_mode").is_some_and(is_off) {
+        return None;
+    }
     ["archive_library", "archive_command"]
         .into_iter()
         .find_map(|name| {

@@ -242,7 +242,9 @@ fn shown_tags(root: &Node) -> String {
 }
 
 fn vip(reader: &mut Reader) -> Option<Vip> {
-    reader.has("vip").then_some(())?;
+    if !reader.has("vip") {
+        return None;
+    }
     let role = match reader.choice("vip.role") {
         Some("proxy") => VipRole::Proxy,
         _ => VipRole::Primary,

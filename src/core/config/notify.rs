@@ -101,7 +101,9 @@ pub(super) fn read(reader: &mut Reader) -> Notify {
 }
 
 fn haproxy(reader: &mut Reader) -> Option<Haproxy> {
-    reader.has("notify.haproxy").then_some(())?;
+    if !reader.has("notify.haproxy") {
+        return None;
+    }
     let haproxy = Haproxy::read_fields(reader);
     let backend = &haproxy.backend;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
@@ -113,7 +115,9 @@ fn haproxy(reader: &mut Reader) -> Option<Haproxy> {
 }
 
 fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
-    reader.has("notify.pgbouncer").then_some(())?;
+    if !reader.has("notify.pgbouncer") {
+        return None;
+    }
     let databases = reader.words("notify.pgbouncer.databases");
     if let Some(name) = databases.iter().find(|name| name.contains(['"', ';', '=', '\n'])) {
         let message = format!("\"{name}\" is not a valid PgBouncer database name");

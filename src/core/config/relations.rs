@@ -170,8 +170,9 @@ fn synchronous_note(config: &Config) -> Option<String> {
 /// A note on what the loss of a site means in a synchronous mode.
 fn site_note(config: &Config) -> Option<&'static str> {
     let settings = &config.bootstrap.settings;
-    (config.site.is_some() && settings.synchronous_mode != SyncMode::Off && settings.crosses_sites())
-        .then_some(())?;
+    if config.site.is_none() || settings.synchronous_mode == SyncMode::Off || !settings.crosses_sites() {
+        return None;
+    }
     Some(if settings.always_crosses_sites() {
         "every commit waits for a standby at another site; with two data sites, the loss of either stops writes"
     } else {

@@ -651,7 +651,9 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
     let canceled_at = was_cancelled.then_some(view.held_since);
     let canceled_at = canceled_at.or(state.canceled_switchover.as_ref().map(|_| view.switchover_since));
     let is_due = canceled_at.is_none_or(|at| view.now.since(at) >= COLLISION_RETRY_MS);
-    (is_due && report.serves && state.switchover.is_none() && !state.pause.is_on()).then_some(())?;
+    if !is_due || !report.serves || state.switchover.is_some() || state.pause.is_on() {
+        return None;
+    }
     let to = choose_candidate(view, None).ok()?;
     let reason =
         format!("the WAL archive holds timeline {timeline} of another server; switching over to {to}");
@@ -663,7 +665,9 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<String> {
     let (holder, _) = view.state.primacy.last()?;
     // Its last report stays true if it has been silent since.
-    view.reports.get(holder)?.report.is_full_of_wal.then_some(())?;
+    if !view.reports.get(holder)?.report.is_full_of_wal {
+        return None;
+    }
     let has_room = |member: &Member| {
         let other = &member.info.name;
         let is_fit = view

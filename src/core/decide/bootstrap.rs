@@ -46,7 +46,9 @@ impl Candidate<'_> {
 }
 
 pub(super) fn bootstrap(view: &View<'_>) -> Option<Verdict> {
-    view.state.system_id.is_none().then_some(())?;
+    if view.state.system_id.is_some() {
+        return None;
+    }
     if let Some(verdict) = bootstrap_under_way(view) {
         return Some(verdict);
     }

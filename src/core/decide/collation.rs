@@ -25,7 +25,9 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
                 let is_unused = primary.error.is_none()
                     && primary.unusable.is_empty()
                     && !primary.orders.contains_key(key);
-                (is_unused || differs(key) == Some(false)).then_some(())?;
+                if !is_unused && differs(key) != Some(false) {
+                    return None;
+                }
                 // Another one may still differ.
                 let other = primary.orders.keys().find(|key| differs(key) == Some(true));
                 (

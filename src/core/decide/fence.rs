@@ -56,7 +56,9 @@ struct PromisedCopy<'a> {
 
 pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     let (name, epoch) = unavailable_holder(view)?;
-    may_begin(view).then_some(())?;
+    if !may_begin(view) {
+        return None;
+    }
     let why = match view.ended() {
         Some((_, None, why)) if is_sooner(view) && switchover::preferred(view).is_some() => {
             format!("{name} stopped ({why}) and has not yet reported its final WAL position")
@@ -80,7 +82,9 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     let mut members = view.state.members.values();
     let can_elect =
         is_provable(view) && members.any(|member| could_lead(view, member) || could_start(member));
-    can_elect.then_some(())?;
+    if !can_elect {
+        return None;
+    }
     let next = view.state.epoch.next();
     propose(
         Act::Fence { epoch: next },
@@ -105,7 +109,9 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
 
 /// The holder of primacy, if commits wait for standbys and it is unreachable or has ended its epoch.
 pub(super) fn unavailable_holder<'a>(view: &'a View<'_>) -> Option<(&'a MemberName, Epoch)> {
-    view.state.sync.is_on().then_some(())?;
+    if !view.state.sync.is_on() {
+        return None;
+    }
     let held = view.state.primacy.held()?;
     let is_silent = view.fresh(held.0).is_none() || is_silent(view, held.0) || view.is_overruled();
     let is_unavailable = is_silent || has_lost_contact(view) || refuses_connections(view, held.0, held.1);
@@ -332,7 +338,9 @@ fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
 
 /// A member at the preferred site whose promise is about to arrive.
 fn awaited_at_preferred_site<'a>(view: &'a View<'_>, epoch: Epoch) -> Option<&'a MemberName> {
-    (view.now.since(view.held_since) < view.with_distance(PREFERRED_SITE_WAIT_MS)).then_some(())?;
+    if view.now.since(view.held_since) >= view.with_distance(PREFERRED_SITE_WAIT_MS) {
+        return None;
+    }
     let is_on_time = |name| {
         view.fresh(name)
             .is_some_and(|received| view.now.since(received.at) < view.max_report_age_ms())
@@ -504,7 +512,9 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     let (holder, _) = view.state.primacy.last()?;
     let received = view.fresh(holder)?;
     let waited = view.now.since(view.held_since.max(view.lead_since)) >= view.with_distance(PROOF_WAIT_MS);
-    (waited && can_restart(view, received) && !should_await_promises(view)).then_some(())?;
+    if !waited || !can_restart(view, received) || should_await_promises(view) {
+        return None;
+    }
     restart(
         view,
         holder,

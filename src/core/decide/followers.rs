@@ -19,7 +19,9 @@ pub(super) fn became_unfit(view: &View<'_>) -> Option<Verdict> {
     let epoch = healthy_epoch(view)?;
     let (holder, _) = view.state.primacy.held()?;
     let settled = view.lead_since.max(view.held_since).plus(UNFIT_AFTER_MS);
-    (view.now >= settled).then_some(())?;
+    if view.now < settled {
+        return None;
+    }
     let member = view.state.members.values().find(|member| {
         member.info.name != *holder
             && !member.is_witness()

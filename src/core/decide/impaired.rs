@@ -61,14 +61,18 @@ fn replace_unusable(view: &View<'_>) -> Option<Verdict> {
         .unusable
         .first_key_value()?;
     let is_enabled = view.settings.primary_hang_timeout_ms > 0 && !view.state.pause.is_on();
-    (is_enabled && primary.serves && view.state.switchover.is_none()).then_some(())?;
+    if !is_enabled || !primary.serves || view.state.switchover.is_some() {
+        return None;
+    }
     let mut running = view.state.running();
-    running
-        .all(|it| Activity::Switchover.may_overlap(Activity::of(&it.work)))
-        .then_some(())?;
+    if !running.all(|it| Activity::Switchover.may_overlap(Activity::of(&it.work))) {
+        return None;
+    }
     check_cooldown(view).ok()?;
     let to = candidates(view).into_iter().find_map(|candidate| {
-        defects::has_usable_databases(&view.fresh(&candidate.name)?.report).then_some(())?;
+        if !defects::has_usable_databases(&view.fresh(&candidate.name)?.report) {
+            return None;
+        }
         switchover::choose_candidate(view, Some(&candidate.name)).ok()
     })?;
     let reason = format!(
@@ -261,8 +265,9 @@ pub(super) fn is_overruled(view: &View<'_>) -> bool {
             .filter(|switchover| switchover.failover)?;
         let (holder, epoch) = view.state.primacy.held()?;
         // A standby leader is replaced without its help anyway.
-        (switchover.of(epoch).is_some() && view.ended().is_none() && !view.state.primacy.is_standby())
-            .then_some(())?;
+        if switchover.of(epoch).is_none() || view.ended().is_some() || view.state.primacy.is_standby() {
+            return None;
+        }
         let primary = &view.reports.get(holder)?.report;
         let is_hopeless = primary.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
             || switchover.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()

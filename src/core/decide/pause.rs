@@ -27,7 +27,9 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
         ),
         None => ("the primary has stopped".to_owned(), over),
     };
-    proved.then_some(())?;
+    if !proved {
+        return None;
+    }
     propose(Act::Resumed { since }, why)
 }
 
@@ -51,11 +53,15 @@ pub(super) fn paused(view: &View<'_>) -> Option<Verdict> {
         .switchover
         .as_ref()
         .is_some_and(|switchover| switchover.under_way.is_some());
-    (view.state.pause.is_on() && !is_requested).then_some(())?;
+    if !view.state.pause.is_on() || is_requested {
+        return None;
+    }
     let (holder, _) = view.state.primacy.held()?;
     let is_healthy =
         view.ended().is_none() && view.holding().is_some() && fence::unavailable_holder(view).is_none();
-    (!is_healthy).then_some(())?;
+    if is_healthy {
+        return None;
+    }
     wait(format!(
         "primary {holder} is unavailable; automatic failover is disabled because the cluster is paused"
     ))

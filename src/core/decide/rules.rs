@@ -427,7 +427,9 @@ fn restart_requested(view: &View<'_>) -> Option<Verdict> {
     let (holder, epoch) = view.state.primacy.held()?;
     view.fresh(holder)?;
     let can = view.state.is_confirmed() && received.report.unpromotable.is_none();
-    (can && received.report.again == Some(epoch)).then_some(())?;
+    if !can || received.report.again != Some(epoch) {
+        return None;
+    }
     let act = Act::Restart {
         member: holder.clone(),
         epoch: view.state.epoch.next(),
@@ -438,7 +440,9 @@ fn restart_requested(view: &View<'_>) -> Option<Verdict> {
 fn promote_caught_up(view: &View<'_>) -> Option<Verdict> {
     let (received, end, why) = view.ended()?;
     let end = end?;
-    view.state.is_confirmed().then_some(())?;
+    if !view.state.is_confirmed() {
+        return None;
+    }
     let (complete, partial): (Vec<_>, Vec<_>) =
         candidates(view).into_iter().partition(|c| c.last_lsn >= end.lsn);
     // A standby with all WAL may still have so much to replay that a restart is faster.
@@ -503,7 +507,9 @@ pub(super) fn prefers_restart(view: &View<'_>) -> bool {
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
     let (received, end, why) = view.ended()?;
-    view.state.is_confirmed().then_some(())?;
+    if !view.state.is_confirmed() {
+        return None;
+    }
     let name = received.report.member().clone();
     view.fresh(&name)?;
     if let Some(trouble) = &received.report.unpromotable {
@@ -570,7 +576,9 @@ fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&Member
 /// Requires the holder's report that its epoch has ended; its WAL may be longer than any standby's.
 fn best_standby(view: &View<'_>) -> Option<Verdict> {
     // Where commits wait for standbys none may be lost; the rule `fence` decides.
-    (!view.state.sync.is_on()).then_some(())?;
+    if view.state.sync.is_on() {
+        return None;
+    }
     let (received, end, why) = view.ended()?;
     let name = received.report.member();
     let best = candidates(view).into_iter().next()?;
@@ -637,8 +645,9 @@ fn await_promotion(view: &View<'_>) -> Option<Verdict> {
         && !view.state.is_cutting_over();
     let waits = received.report.awaits_lease || is_late;
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
-    (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
-        .then_some(())?;
+    if !waits || !long || view.state.system_id.is_none() || fence::unavailable_holder(view).is_some() {
+        return None;
+    }
     wait(format!(
         "{name} was elected (epoch {epoch}) but has not started as primary yet"
     ))
@@ -646,7 +655,9 @@ fn await_promotion(view: &View<'_>) -> Option<Verdict> {
 
 fn healthy(view: &View<'_>) -> Option<Verdict> {
     let received = view.holding()?;
-    fence::unavailable_holder(view).is_none().then_some(())?;
+    if fence::unavailable_holder(view).is_some() {
+        return None;
+    }
     let name = received.report.member();
     wait(match impaired::why_kept(view) {
         Some(why) => format!("primary {name} is impaired: {why}"),
@@ -659,7 +670,9 @@ fn healthy(view: &View<'_>) -> Option<Verdict> {
 fn deadline_unknown(view: &View<'_>) -> Option<Verdict> {
     let (name, _) = view.state.primacy.held()?;
     let is_unbounded = view.ended().is_none() && view.state.pause.is_unbounded();
-    (is_unbounded && view.now >= view.leases_expire_at()).then_some(())?;
+    if !is_unbounded || view.now < view.leases_expire_at() {
+        return None;
+    }
     wait(no_deadline(name))
 }
 
@@ -671,9 +684,13 @@ fn no_deadline(name: &MemberName) -> String {
 
 fn lease_running(view: &View<'_>) -> Option<Verdict> {
     let (name, epoch) = view.state.primacy.held()?;
-    view.ended().is_none().then_some(())?;
+    if view.ended().is_some() {
+        return None;
+    }
     let over = view.failover_at();
-    (view.now < over).then_some(())?;
+    if view.now >= over {
+        return None;
+    }
     if view.state.pause.is_unbounded() {
         return wait(no_deadline(name));
     }
@@ -687,25 +704,37 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
 /// A standby that has not streamed since its own start may have been down for days. The primary's position is known if this leader
 /// granted its last lease.
 fn await_former(view: &View<'_>) -> Option<Verdict> {
-    (!view.state.sync.is_on()).then_some(())?;
+    if view.state.sync.is_on() {
+        return None;
+    }
     let (name, epoch) = view.state.primacy.held()?;
     let served = view
         .reports
         .get(name)
         .is_some_and(|received| view.leads(&received.report, epoch));
-    (view.last_grant.is_none() || !served).then_some(())?;
-    view.ended().is_none().then_some(())?;
+    if view.last_grant.is_some() && served {
+        return None;
+    }
+    if view.ended().is_some() {
+        return None;
+    }
     // A member that has the WAL with which an unconfirmed promotion began is as current as the member that was elected.
     let min_wal = view.state.min_wal;
     let is_current = |c: &Candidate| c.has_streamed || min_wal.is_some_and(|min| c.last_lsn >= min.lsn);
-    (!candidates(view).iter().any(is_current)).then_some(())?;
+    if candidates(view).iter().any(is_current) {
+        return None;
+    }
     // No timeout ends the wait for inherited WAL.
     let lacks = |name| named(view, name).is_ok_and(|c| check_inherited(view, &c).is_err());
-    (!candidates(view).is_empty() || !view.state.members.keys().any(lacks)).then_some(())?;
+    if candidates(view).is_empty() && view.state.members.keys().any(lacks) {
+        return None;
+    }
     let until = view
         .lead_since
         .plus(view.settings.primary_start_timeout_s * 1_000);
-    (view.now < until).then_some(())?;
+    if view.now >= until {
+        return None;
+    }
     wait(format!(
         "waiting for primary {name}: it is unreachable, and no standby has streamed from it since the standby started"
     ))
@@ -716,7 +745,9 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
 fn unaware(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let elected_here = !view.state.is_confirmed() && view.held_since > view.lead_since;
-    (best.name == *name && elected_here).then_some(())?;
+    if best.name != *name || !elected_here {
+        return None;
+    }
     wait(format!(
         "{name} was elected primary but has not learned of its election"
     ))
@@ -724,9 +755,13 @@ fn unaware(view: &View<'_>) -> Option<Verdict> {
 
 /// In asynchronous mode, the silent holder and the best candidate.
 fn silent_and_best<'a>(view: &View<'a>) -> Option<(&'a MemberName, Candidate)> {
-    (!view.state.sync.is_on()).then_some(())?;
+    if view.state.sync.is_on() {
+        return None;
+    }
     let (name, _) = view.state.primacy.held()?;
-    view.ended().is_none().then_some(())?;
+    if view.ended().is_some() {
+        return None;
+    }
     Some((name, candidates(view).into_iter().next()?))
 }
 

@@ -61,11 +61,13 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
         && state
             .running()
             .all(|procedure| matches!(procedure.work, Work::Backup(_)));
-    (is_idle
-        && primary.report.serves
-        && state.sync.is_settled()
-        && !is_preferred(view, primary.report.member()))
-    .then_some(())?;
+    if !is_idle
+        || !primary.report.serves
+        || !state.sync.is_settled()
+        || is_preferred(view, primary.report.member())
+    {
+        return None;
+    }
     let since = view.held_since.max(view.switchover_since);
     let is_stable = |name: &&MemberName| {
         view.fresh(name)
@@ -101,10 +103,12 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
         {
             return Some((info.raft_id, IMPAIRED_MS));
         }
-        reached
+        if !reached
             .keys()
             .all(|id| *id == info.raft_id || own.contains_key(id))
-            .then_some(())?;
+        {
+            return None;
+        }
         let has_data = |member: &Member| member.info.site == info.site && !member.is_witness();
         let risk_ms = match &info.site {
             None => WITH_STANDBYS_MS,
@@ -147,7 +151,9 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
         .copied()
         .filter(|id| *id != leader && of(*id).is_some_and(can_vote));
     // No lease is renewed during an election that cannot end.
-    (2 * others.clone().count() > voters.len()).then_some(())?;
+    if 2 * others.clone().count() <= voters.len() {
+        return None;
+    }
     let has_lost_disk = of(leader).is_some_and(has_failed_disk);
     // Only a failed disk needs a proven replacement. A daemon that has just started has proven nothing, and the lease would not wait.
     let is_fit = |report: &Report| !has_lost_disk || report.passes(Test::RaftDisk);

@@ -179,7 +179,9 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
     let postgres = received.report.postgres.as_ref()?;
     if let Some(system_id) = view.other_system_id(postgres) {
         // The other members keep their data until the new copy has proved that it runs.
-        (rebuild.is_some() && view.leads(&received.report, epoch)).then_some(())?;
+        if rebuild.is_none() || !view.leads(&received.report, epoch) {
+            return None;
+        }
         let act = Act::AdoptUpstream {
             epoch: epoch.next(),
             system_id,
@@ -200,7 +202,9 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
     let fork = postgres
         .fork
         .filter(|fork| Some(fork.timeline) == postgres.timeline)?;
-    (view.state.timeline().is_some_and(|known| known < fork.timeline)).then_some(())?;
+    if !view.state.timeline().is_some_and(|known| known < fork.timeline) {
+        return None;
+    }
     let followed = Promotion {
         timeline: fork.timeline,
         parent: fork.parent,

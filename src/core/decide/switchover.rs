@@ -67,7 +67,9 @@ fn under_way<'a>(view: &'a View<'_>) -> Option<(&'a Switchover, &'a SwitchoverUn
 /// The holder ended its epoch and reported where its WAL ends.
 fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
     let (received, end, why) = view.ended()?;
-    view.state.is_confirmed().then_some(())?;
+    if !view.state.is_confirmed() {
+        return None;
+    }
     let holder = received.report.member();
     let to = &begun.to;
     let target = candidate::named(view, to);
@@ -99,7 +101,9 @@ fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
         .members
         .keys()
         .all(|name| check_slots(view, name).is_ok());
-    (there && (switchover.to.is_some() || !accepts_any)).then_some(())?;
+    if !there || (switchover.to.is_none() && accepts_any) {
+        return None;
+    }
     // A restart would have to wait for the same result, so this wait costs nothing.
     let postgres = received.report.postgres.as_ref();
     if end.is_none() && target.is_ok() && postgres.is_some_and(|postgres| postgres.reading_wal) {
@@ -153,8 +157,12 @@ fn after_lease_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
     // it.
     let over =
         view.now >= view.failover_at() || switchover.accept_loss && view.now >= view.leases_expire_at();
-    (has_no_holder && over).then_some(())?;
-    (switchover.accept_loss || !view.state.sync.is_on()).then_some(())?;
+    if !has_no_holder || !over {
+        return None;
+    }
+    if !switchover.accept_loss && view.state.sync.is_on() {
+        return None;
+    }
     let target = candidate::named(view, &begun.to).ok()?;
     let over = if view.now >= view.failover_at() {
         format!("the primary's lease (epoch {}) has expired", begun.epoch)
@@ -191,8 +199,12 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
         .as_ref()
         .filter(|switchover| switchover.under_way.is_none())?;
     let at = switchover.at.as_ref()?;
-    (!view.state.pause.is_on()).then_some(())?;
-    (view.wall_ms >= at.ms).then_some(())?;
+    if view.state.pause.is_on() {
+        return None;
+    }
+    if view.wall_ms < at.ms {
+        return None;
+    }
     let late_ms = view.wall_ms - at.ms;
     if late_ms > view.settings.loop_wait_s.saturating_mul(1_500) {
         return cancel(switchover, format!("its scheduled time {} has passed", at.iso));
@@ -335,7 +347,9 @@ pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
     if let Some(failed) = preparation(view).filter(|it| it.has_failed) {
         return cancel(switchover, failed.step.clone());
     }
-    (view.now.since(view.switchover_since) > TIMEOUT_MS).then_some(())?;
+    if view.now.since(view.switchover_since) <= TIMEOUT_MS {
+        return None;
+    }
     cancel(
         switchover,
         format!("it did not complete within {} s", TIMEOUT_MS / 1_000),

@@ -106,7 +106,9 @@ pub(super) fn alone(view: &View<'_>) -> Option<Verdict> {
     let why = view.reports.get(holder)?.report.alone.as_ref()?;
     let only = Quorum::only(holder.clone(), Some(view.state.member(holder)?.info.incarnation?));
     let recorded = !view.state.sync.is_on() || view.state.sync.quorums.contains(&only);
-    (!recorded).then_some(())?;
+    if recorded {
+        return None;
+    }
     let reason = format!("{holder} may have acknowledged commits without its standbys: {why}");
     propose(Act::AddQuorum { quorum: Some(only) }, reason)
 }
@@ -117,7 +119,9 @@ pub(super) fn settled(view: &View<'_>) -> Option<Verdict> {
     let synced = view.fresh(name)?.report.synced?;
     let serial = view.state.sync.serial;
     let proved = synced.epoch == epoch && synced.serial == serial && !view.state.sync.is_settled();
-    proved.then_some(())?;
+    if !proved {
+        return None;
+    }
     let members = view.state.sync.current().map(describe).unwrap_or_default();
     propose(
         Act::SettleQuorum { epoch, serial },
@@ -129,7 +133,9 @@ pub(super) fn settled(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
     healthy_epoch(view)?;
     // A primary that is being demoted keeps its quorum: if it is lost first, the standby leader must have all its commits.
-    view.settings.standby_cluster.is_none().then_some(())?;
+    if view.settings.standby_cluster.is_some() {
+        return None;
+    }
     let sync = &view.state.sync;
     if view.settings.synchronous_mode == SyncMode::Off {
         return sync.is_on().then(|| {

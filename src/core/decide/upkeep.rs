@@ -56,7 +56,9 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
     let ttl = view.state.ttl_ms;
     let wait = view.state.wait_ttl_ms;
     let since = view.ttl_since.max(view.lead_since);
-    (wait > ttl && view.now >= lease::move_at(since, None, wait)).then_some(())?;
+    if wait <= ttl || view.now < lease::move_at(since, None, wait) {
+        return None;
+    }
     propose(
         Act::TtlSettled { ttl_ms: ttl },
         format!("all leases of {wait} ms have expired; the ttl is {ttl} ms"),
@@ -67,7 +69,9 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn lengthen_ttl(view: &View<'_>) -> Option<Verdict> {
     let ttl_ms = view.state.ttl_ms;
     let wanted = view.required_ttl_ms();
-    (view.state.epoch > Epoch(0) && ttl_ms < wanted).then_some(())?;
+    if view.state.epoch <= Epoch(0) || ttl_ms >= wanted {
+        return None;
+    }
     let why = match view.round_trip_ms() {
         ms if lease::ttl_for_distance(ms) >= wanted => format!("the round trip to a voter takes {ms} ms"),
         _ => "members report scheduling delays".to_owned(),
@@ -82,7 +86,9 @@ pub(super) fn shorten_ttl(view: &View<'_>) -> Option<Verdict> {
     let wanted = view.required_ttl_ms();
     let calm_since = view.late_at.max(view.ttl_since).max(view.lead_since);
     let is_calm = view.now.since(calm_since) >= CALM_MS;
-    (wanted < ttl_ms && is_calm).then_some(())?;
+    if wanted >= ttl_ms || !is_calm {
+        return None;
+    }
     let ttl_ms = wanted.max(ttl_ms / 2);
     let reason = format!(
         "no scheduling delays for {} s; decreasing the ttl to {ttl_ms} ms",
@@ -103,7 +109,9 @@ pub(super) fn initialized(view: &View<'_>) -> Option<Verdict> {
     };
     let received = view.holding()?;
     let postgres = received.report.postgres.as_ref()?;
-    view.leads(&received.report, *epoch).then_some(())?;
+    if !view.leads(&received.report, *epoch) {
+        return None;
+    }
     let system_id = postgres.system_id?;
     let timeline = postgres.timeline?;
     let verb = if view.state.primacy.is_standby() {

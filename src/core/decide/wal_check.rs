@@ -68,7 +68,9 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
     let name = &holder.info.name;
     let end = final_end(view, view.fresh(name)?)?;
     if let Some(WalStatus::Lost { reached, .. }) = status(view, holder) {
-        (end >= reached).then_some(())?;
+        if end < reached {
+            return None;
+        }
         return record(
             holder,
             None,
@@ -91,7 +93,9 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
             format!("{} has received WAL up to {}", member.info.name, reached.lsn),
         )
     };
-    (reached > end).then_some(())?;
+    if reached <= end {
+        return None;
+    }
     let reason = format!(
         "{name} has lost WAL: it ends at {} on timeline {}, but {proof}",
         end.lsn, end.timeline
@@ -125,7 +129,9 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
             Some(WalStatus::Reconnected(end)) if replays_primary(postgres?, end) => None,
             _ => return None,
         };
-        (after != before).then_some(())?;
+        if after == before {
+            return None;
+        }
         let reason = match after {
             Some(WalStatus::Diverged(_)) => {
                 format!("{name} has WAL that the primary lacks; its data is kept")
@@ -225,7 +231,10 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
     let postgres = received.report.postgres.as_ref()?;
     let is_cold = postgres.found_stopped && has_ended(view, received);
     let end = final_end(view, received);
-    (is_restart || is_cold && !is_proven_without(view, holder)).then_some(())?;
+    let is_needed = is_restart || is_cold && !is_proven_without(view, holder);
+    if !is_needed {
+        return None;
+    }
     let waited = view
         .now
         .since(view.lead_since.max(received.ended_at.unwrap_or(view.held_since)));
@@ -276,10 +285,14 @@ fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
     let (Act::Promote { member: winner, .. } | Act::Elect { member: winner, .. }) = act else {
         return None;
     };
-    (!view.state.sync.is_on()).then_some(())?;
+    if view.state.sync.is_on() {
+        return None;
+    }
     let ended_at = view.ended().and_then(|(received, ..)| received.ended_at);
     let since = ended_at.map_or(view.leases_expire_at(), |at| at.max(view.lead_since));
-    (view.now.since(since) < READ_WAIT_MS && switchover::preferred(view).is_none()).then_some(())?;
+    if view.now.since(since) >= READ_WAIT_MS || switchover::preferred(view).is_some() {
+        return None;
+    }
     let postgres = view.fresh(winner)?.report.postgres.as_ref()?;
     let offered = last_lsn(postgres).max(postgres.wal_end.map(|end| end.lsn))?;
     let primary = confirmed_primary(view).map(|primary| &primary.info.name);

@@ -327,7 +327,9 @@ impl Core {
         let holder = observation.state.primacy.holder();
         let is_new = observation.now.since(self.leads_since?) < NEW_LEADER_MS;
         let is_due = settled && !is_new && observation.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
-        is_due.then_some(())?;
+        if !is_due {
+            return None;
+        }
         let cost = |id: &u64| evaluation.leader_costs.get(id).copied();
         let to = *observation
             .caught_up

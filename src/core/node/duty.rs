@@ -92,7 +92,9 @@ impl Core {
         let is_shutting_down =
             self.operations.stops() && !matches!(self.operations.main(), Some(Operation::Fence(_)));
         let is_ours = !observed.state.pause.is_on() && !self.runs_adopted(observed) && !is_shutting_down;
-        (limit_ms > 0 && is_ours && tests.failure(&Test::OF_DISKS, FAILED_MS).is_none()).then_some(())?;
+        if limit_ms == 0 || !is_ours || tests.failure(&Test::OF_DISKS, FAILED_MS).is_some() {
+            return None;
+        }
         let problem = tests.failure(&Test::OF_THE_SERVER, limit_ms + REPLACEMENT_MS)?;
         let is_local = observed.others().any(|other| other.passes(problem.test));
         let is_common = observed

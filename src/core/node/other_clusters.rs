@@ -95,7 +95,9 @@ impl Core {
 
     fn demotion(&self, observed: &Observation) -> Option<Demotion> {
         let state = &observed.state;
-        (self.caught_up && observed.settings.standby_cluster.is_none()).then_some(())?;
+        if !self.caught_up || observed.settings.standby_cluster.is_some() {
+            return None;
+        }
         let (change, reason) = match &self.ledger.demotion {
             Some(change) => (
                 change.clone(),
@@ -115,11 +117,9 @@ impl Core {
             }
         };
         // The parsed settings may be older than the state.
-        config::settings(&state.config)
-            .ok()?
-            .standby_cluster
-            .is_none()
-            .then_some(())?;
+        if config::settings(&state.config).ok()?.standby_cluster.is_some() {
+            return None;
+        }
         Some(Demotion {
             of: (state.handover.generation, state.config.clone()),
             config: config::amended(&state.config, &change, false).ok()??,

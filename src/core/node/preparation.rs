@@ -210,10 +210,14 @@ impl CatchUp {
         let Some(backlog) = self.late.iter().map(|late| self.backlog(late)).max() else {
             return Some(Ok(()));
         };
-        self.is_grace_over(observed).then_some(())?;
+        if !self.is_grace_over(observed) {
+            return None;
+        }
         self.least.take_if(|(least, _)| backlog + PROGRESS <= *least);
         let (_, since) = *self.least.get_or_insert((backlog, now));
-        (now.since(since) >= PATIENCE_MS).then_some(())?;
+        if now.since(since) < PATIENCE_MS {
+            return None;
+        }
         let hopeless = self.lagging(purpose, TOLERATED_MS, observed);
         Some(
             hopeless

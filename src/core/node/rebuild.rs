@@ -99,7 +99,9 @@ impl Core {
     /// Why this standby leader cannot follow the upstream primary, and whether its own WAL may be discarded without consent.
     pub(super) fn upstream_divergence(&self, observed: &Observation) -> Option<(String, bool)> {
         let (section, remote) = observed.followed_cluster().zip(observed.remote())?;
-        (self.data.system_id() == Some(remote.system_id)).then_some(())?;
+        if self.data.system_id() != Some(remote.system_id) {
+            return None;
+        }
         let end = match self.process(observed) {
             Process::Down => self.wal_end(observed)?,
             _ => {
@@ -241,7 +243,9 @@ fn has_binaries(observed: &Observation, name: &MemberName, major: u32) -> Option
         .digest
         .iter()
         .find(|aged| aged.report.member() == name)?;
-    (aged.age_ms + observed.now.since(observed.answer.at) < STALE_MS).then_some(())?;
+    if aged.age_ms + observed.now.since(observed.answer.at) >= STALE_MS {
+        return None;
+    }
     let measurements = aged.report.monitoring.measurements.as_ref()?;
     Some(measurements.installed_majors.as_ref()?.contains(&major))
 }

@@ -211,7 +211,9 @@ fn names(observed: &Observation) -> Option<String> {
 
 /// `synchronized_standby_slots` of a primary.
 fn counted_slots(observed: &Observation) -> Option<String> {
-    observed.is_holder().then_some(())?;
+    if !observed.is_holder() {
+        return None;
+    }
     let members = observed.state.sync.ahead_of_consumers(&observed.config.name);
     let slots: Vec<String> = members.iter().map(|name| slot_name(name.as_str())).collect();
     (observed.settings.postgresql.use_slots && !slots.is_empty()).then(|| slots.join(","))

@@ -73,7 +73,9 @@ impl WalWatch {
             let postgres = primary.report.postgres.as_ref()?;
             let last = primary.report.sent_at;
             let counts = view::runs_as_primary(&primary.report, epoch) && observed.state.is_confirmed();
-            (counts && postgres.said_ms <= SAMPLE_MS && postgres.location? < own).then_some(())?;
+            if !counts || postgres.said_ms > SAMPLE_MS || postgres.location? >= own {
+                return None;
+            }
             let before = before.filter(|before| before.own == own && before.last <= last);
             Some(Ahead {
                 own,
