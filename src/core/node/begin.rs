@@ -12,6 +12,7 @@ use super::observation::Observation;
 use super::operation::Kind;
 use super::operation::{Cutover, DesiredConfig, Operation, Running, Slot, Stop};
 use super::role::LocalRole;
+use super::server::StopCause;
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
 use crate::decide::duty::Data;
@@ -34,15 +35,13 @@ impl Core {
             Step::Begin(operation) => self.begin(operation, observed),
             Step::Inspect => self.data = DataDirStatus::default(),
             Step::RequireReinit(why) => {
-                self.retries.rewound = None;
+                self.retries.forget_rewind();
                 self.data.data = Data::Broken(why);
             }
             Step::AbandonEpoch(epoch) => {
                 self.record(|ledger| ledger.used = epoch);
                 self.begin_epoch(epoch);
-                self.server.trouble = Some(format!(
-                    "was stopped, because it was not running as the elected primary (epoch {epoch})"
-                ));
+                self.server.stopping(StopCause::NotElected(epoch));
                 self.record_running(
                     Operation::Fence("it is not running as the elected primary".to_owned()),
                     observed,
@@ -50,7 +49,7 @@ impl Core {
             }
             Step::End(epoch) => self.server.end(epoch, "PostgreSQL is not running"),
             Step::TakeOwnership => self.record(|ledger| ledger.is_adopted = false),
-            Step::Blocked(why) => self.server.trouble = Some(why),
+            Step::Blocked(why) => self.server.set_problem(why),
         }
     }
 
@@ -82,7 +81,7 @@ impl Core {
             }
             Operation::Adopt { epoch, wanted } => {
                 self.use_epoch(*epoch, Origin::Bootstrap, wanted);
-                self.replication.nameless = true;
+                self.replication.adopted();
             }
             Operation::Restart { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Restart, wanted),
             Operation::Promote { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Promotion, wanted),
@@ -90,15 +89,14 @@ impl Core {
             Operation::StartStandby(wanted, _) => {
                 self.copy.starts = self.copy.starts.saturating_add(1);
                 self.actions.push(Action::Disarm);
-                self.replication.configured = Some(wanted.clone());
+                self.replication.configure_standby(wanted.clone());
             }
             Operation::Configure { wanted, answers } => {
                 self.postmaster.is_armed &= !wanted.is_nameless();
-                self.replication.configure(wanted.clone());
-                self.replication.reread &= !*answers;
+                self.replication.configure(wanted.clone(), *answers);
             }
             Operation::RestartStandby { wanted, .. } => {
-                self.replication.configured = Some(wanted.clone());
+                self.replication.configure_standby(wanted.clone());
                 if let Some(restart) = &mut self.requests.restart {
                     restart.begun = true;
                 } else {
@@ -133,15 +131,15 @@ impl Core {
                     names.join(", ")
                 ));
                 self.callbacks.expect_stop(true);
-                self.replication.configured = Some((**wanted).clone());
+                self.replication.configure_standby((**wanted).clone());
             }
             Operation::Promise { epoch, .. } => {
                 if self.ledger.promised < *epoch {
-                    self.replication.promise = None;
+                    self.replication.void_promise();
                     self.record(|ledger| ledger.promised = *epoch);
                 }
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
-                self.replication.configured = None;
+                self.replication.forget_written();
             }
             Operation::Prepare { epoch, grace_ms, .. } => {
                 let asked = observed.state.switchover.as_ref().filter(|_| grace_ms.is_none());
@@ -158,7 +156,7 @@ impl Core {
                     .warn(format!("stopping PostgreSQL immediately: {why}"));
                 self.callbacks.expect_stop(false);
                 self.role.killed(now);
-                self.server.trouble = Some(format!("was stopped because {why}"));
+                self.server.stopping(StopCause::Fence(why.clone()));
             }
             Operation::Stop(stop) => self.begin_stop(stop, observed),
             Operation::Clone { from, copy, why, .. } => {
@@ -175,24 +173,24 @@ impl Core {
                 self.replace_data(DataOperation::Clone, *copy);
             }
             Operation::Cutover { cutover, .. } => {
-                let (message, trouble) = match cutover {
+                let (message, cause) = match cutover {
                     Cutover::Upgrade(_) => (
                         "starting the cutover to the other major version; clients must wait",
-                        "was stopped for the upgrade",
+                        StopCause::Upgrade,
                     ),
                     Cutover::Restore(_) => (
                         "stopping PostgreSQL for the cutover of a restore",
-                        "was stopped for the cutover of a restore",
+                        StopCause::Restore,
                     ),
                 };
                 self.actions.info(message);
-                self.server.trouble = Some(trouble.to_owned());
+                self.server.stopping(cause);
                 // If the cutover is abandoned, a failover would void the target instance or the copy.
-                self.server.restarts_in_place = self.role.epoch();
+                self.server.restart_in_place_after(self.role.epoch());
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
-                self.replication.configured = None;
+                self.replication.forget_written();
             }
             Operation::MoveData(step) => self.begin_move(*step, observed),
             Operation::Exchange(_) => {
@@ -206,12 +204,12 @@ impl Core {
                     "upgrade cutover: swapping the data directory with that of the other major version",
                 );
                 self.callbacks.expect_stop(false);
-                self.replication.configured = None;
+                self.replication.forget_written();
             }
             Operation::Rewind { copy, why, .. } => {
                 self.actions.info(format!("rewinding: {why}"));
                 self.replace_data(DataOperation::Rewind, *copy);
-                self.retries.rewound = self.data.end;
+                self.retries.rewinding(self.data.end);
             }
         }
         self.record_running(operation, observed);
@@ -234,8 +232,7 @@ impl Core {
 
     fn begin_epoch(&mut self, epoch: Epoch) {
         self.role = LocalRole::new(Some(epoch));
-        self.server.trouble = None;
-        self.server.ended = None;
+        self.server.begin_epoch();
     }
 
     /// Begins an epoch as primary: first the ledger, then the guard's deadline, then PostgreSQL.
@@ -246,7 +243,7 @@ impl Core {
         self.replication.configure_first(wanted.clone());
         // The server's slots may have been dropped while it was a standby, or never created.
         self.slots.forget();
-        self.retries.at.remove(&Kind::Maintain);
+        self.retries.allow(Kind::Maintain);
         let how = match origin {
             Origin::Bootstrap => "the first primary",
             Origin::Promotion => "primary by promotion",
@@ -264,7 +261,7 @@ impl Core {
             is_kept: self.copy.is_kept,
             ..DataCopy::default()
         };
-        self.replication.promise = None;
+        self.replication.void_promise();
         let reinit = self.reinit;
         self.record(|ledger| {
             ledger.doing = Some(doing);
@@ -280,26 +277,26 @@ impl Core {
             Stop::Standby { why } => {
                 if let Some(why) = why {
                     self.actions.warn(format!("stopping the standby: {why}"));
-                    self.server.trouble = Some(format!("was stopped: {why}"));
+                    self.server.stopping(StopCause::Standby(why.clone()));
                 }
                 self.callbacks.expect_stop(false);
                 self.data.set_end(None, observed.now);
             }
             Stop::Leaving { .. } => {
-                self.server.trouble = Some("was stopped with its daemon".to_owned());
+                self.server.stopping(StopCause::Daemon);
                 self.callbacks.expect_stop(false);
             }
             Stop::Switchover { word, to, .. } => {
                 self.actions
                     .info(format!("stopping PostgreSQL for the {word} to {to}"));
-                self.server.trouble = Some(format!("was stopped for the {word} to {to}"));
+                self.server.stopping(StopCause::Switchover(word, to.clone()));
                 self.abort(Slot::Proof);
                 self.finish_in_pause();
                 self.callbacks.expect_stop(false);
             }
             Stop::Restart(epoch) => {
                 self.actions.info("stopping PostgreSQL for the restart");
-                self.server.trouble = Some("was stopped for a requested restart".to_owned());
+                self.server.stopping(StopCause::Restart);
                 self.abort(Slot::Proof);
                 if let Some(restart) = &mut self.requests.restart {
                     restart.ending = Some(*epoch);
@@ -308,7 +305,7 @@ impl Core {
             Stop::Demoted => {
                 self.actions
                     .info("stopping PostgreSQL: this cluster is being demoted to a standby cluster");
-                self.server.trouble = Some("was stopped to follow the primary of another cluster".to_owned());
+                self.server.stopping(StopCause::Demotion);
                 self.abort(Slot::Proof);
                 self.finish_in_pause();
                 self.callbacks.expect_stop(false);
@@ -318,7 +315,7 @@ impl Core {
                     "PostgreSQL received an external shutdown request and is rejecting connections; \
                      completing the shutdown",
                 );
-                self.server.trouble = Some("was stopped by an external shutdown request".to_owned());
+                self.server.stopping(StopCause::External);
                 self.abort(Slot::Proof);
             }
         }

@@ -15,7 +15,7 @@ impl Core {
     pub(super) fn local<'a>(&'a self, observed: &'a Observation) -> Local<'a> {
         let ledger = &self.ledger;
         let now = observed.now;
-        let promise = self.replication.promise;
+        let promise = self.replication.promise();
         Local {
             me: &observed.config.name,
             data: &self.data.data,
@@ -34,7 +34,7 @@ impl Core {
             lease_until: observed.lease.until,
             is_adopted: self.runs_adopted(observed),
             is_unopened: self.is_unopened(observed),
-            leaving: self.is_leaving(),
+            leaving: self.shutdown.is_stopping(),
             is_unmanaged: self.leaves_alone(observed),
             is_standby_cluster: observed.settings.standby_cluster.is_some(),
             upstream_id: ledger.upstream_id,
@@ -86,7 +86,7 @@ impl Core {
     /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain. That
     /// is assumed if a disk fails, and unless another member passes the test. A primary that hangs only needs that no other member fails it.
     pub(super) fn why_to_restart(&self, observed: &Observation) -> Option<&TestProblem> {
-        let tests = &self.tests.results;
+        let tests = self.tests.results();
         let limit_ms = observed.settings.primary_hang_timeout_ms;
         // A server that is shutting down fails these tests, too.
         let is_shutting_down =
@@ -108,7 +108,7 @@ impl Core {
         if observed.state.pause.is_on() {
             return None;
         }
-        let tests = &self.tests.results;
+        let tests = self.tests.results();
         // A server that does not work cannot shut down cleanly either.
         let running = self
             .role

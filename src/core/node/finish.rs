@@ -4,28 +4,13 @@ use super::Core;
 use super::action::{Action, Unfit};
 use super::data::DataDirStatus;
 use super::observation::Observation;
-use super::operation::{Kind, Operation, OperationResult};
+use super::operation::{Operation, OperationResult};
 use super::role::LocalRole;
 use super::slots::SlotWork;
-use crate::backoff::Backoff;
 use crate::cluster::{Epoch, Failure, Fork};
 use crate::decide::duty::Data;
 use crate::postgres::WalOnDisk;
 
-/// Pause before a failed operation is repeated, ms.
-const RETRY_MS: u64 = 1_000;
-/// Pause before a copy that failed (it may not fit on the disk) is tried again.
-const COPY_RETRY: Backoff = Backoff::new(RETRY_MS, 60_000);
-/// The pause instead, once so many copies have failed and the last failure is permanent: other sources have been tried by then.
-/// `matriarch reinit` ends it.
-const PERMANENT_RETRY_MS: u64 = 600_000;
-const PERMANENT_AFTER: u32 = 3;
-/// Pause before an unavailable data directory is inspected again.
-const INSPECT_RETRY: Backoff = Backoff::new(RETRY_MS, 5_000);
-/// Pause before a standby's slot maintenance is repeated, ms; it is not urgent.
-const SLOT_SYNC_RETRY_MS: u64 = 10_000;
-/// Pause before logical slots are copied again, ms: it takes a restart of the standby.
-const COPY_SLOTS_RETRY_MS: u64 = 60_000;
 /// Shortest time without promotion after `pre_promote` has refused one, ms.
 const DECLINED_MS: u64 = 10_000;
 /// Attempts to read the WAL after which [`NO_WAL`] is reported.
@@ -64,8 +49,8 @@ impl Core {
                     return self.on_unavailable(why, observed);
                 }
                 if self.data.unavailable.take().is_some() {
-                    self.server.trouble = None;
-                    self.retries.unreadable = 0;
+                    self.server.clear_problem();
+                    self.retries.read_succeeded();
                 }
                 if self
                     .ledger
@@ -101,7 +86,8 @@ impl Core {
                     let due = self.callbacks.failed_start();
                     self.actions.call_back(due);
                 }
-                self.server.trouble = Some(format!("could not become primary: {why}"));
+                self.server
+                    .set_problem(format!("could not become primary: {why}"));
                 let why = format!("it could not become primary: {why}");
                 self.health.promotion_backoff.failed(why, observed.now);
                 self.data.data = Data::Unknown;
@@ -110,18 +96,17 @@ impl Core {
                 self.wal.saw_primary = false;
             }
             OperationResult::Promised(promise) => {
-                // If a newer promise was made meanwhile, this one is void.
-                self.replication.promise =
-                    Some(promise).filter(|promise| promise.epoch == self.ledger.promised);
-                self.replication.configured = None;
+                self.replication.promised(promise, self.ledger.promised);
             }
             OperationResult::Started { raised } => {
-                self.server.trouble = None;
-                let written = self.replication.configured.as_ref();
+                self.server.clear_problem();
+                let written = self.replication.written();
                 self.postmaster.is_armed =
                     observed.guard.postmaster.is_some() && written.is_some_and(|it| !it.is_nameless());
                 // Only a reload tells the server that its file has other values.
-                self.replication.reread |= raised;
+                if raised {
+                    self.replication.require_reload();
+                }
                 if matches!(operation, Operation::RestartStandby { .. }) {
                     self.end_restart(None);
                 }
@@ -154,10 +139,8 @@ impl Core {
         if self.data.unavailable.as_ref() != Some(&why) {
             self.actions.warn(why.clone());
         }
-        let pause_ms = INSPECT_RETRY.pause_ms(self.retries.unreadable);
-        self.retries.postpone(Kind::Inspect, observed.now.plus(pause_ms));
-        self.retries.unreadable = self.retries.unreadable.saturating_add(1);
-        self.server.trouble = Some(why.clone());
+        self.retries.inspection_failed(observed.now);
+        self.server.set_problem(why.clone());
         self.data.unavailable = Some(why);
     }
 
@@ -174,19 +157,20 @@ impl Core {
     }
 
     fn on_end_read(&mut self, left: Option<WalOnDisk>, fork: Option<Fork>, observed: &Observation) {
-        let has_reported = self.retries.unreadable > NO_WAL_AFTER;
+        let failed_reads = self.retries.failed_reads();
         if left.is_some() {
-            self.retries.unreadable = 0;
-            self.server.trouble.take_if(|_| has_reported);
-        } else {
-            if self.retries.unreadable >= NO_WAL_AFTER {
-                self.server.trouble = Some(NO_WAL.to_owned());
+            self.retries.read_succeeded();
+            if failed_reads > NO_WAL_AFTER {
+                self.server.clear_problem();
             }
-            if self.retries.unreadable == NO_WAL_AFTER {
+        } else {
+            if failed_reads >= NO_WAL_AFTER {
+                self.server.set_problem(NO_WAL);
+            }
+            if failed_reads == NO_WAL_AFTER {
                 self.actions.error(NO_WAL);
             }
-            self.retries.unreadable = self.retries.unreadable.saturating_add(1);
-            self.retries.postpone(Kind::ReadEnd, observed.now.plus(RETRY_MS));
+            self.retries.read_failed(observed.now);
         }
         self.data.set_end(left.map(|left| left.end), observed.now);
         let received = observed.probe().and_then(|probe| probe.received);
@@ -260,7 +244,7 @@ impl Core {
         let backoff_ms = observed.settings.ttl_ms.max(DECLINED_MS);
         let until = observed.now.plus(backoff_ms);
         self.health.promotion_backoff.declined(why.clone(), until);
-        self.server.trouble = Some(why.clone());
+        self.server.set_problem(why.clone());
         self.actions.push(Action::Disarm);
         self.end_epoch(epoch, why);
     }
@@ -297,7 +281,7 @@ impl Core {
             Operation::Stop(_) | Operation::Cutover { .. } => self.data.set_end(None, observed.now),
             Operation::Exchange(_) => {
                 self.on_exchanged();
-                self.server.trouble = None;
+                self.server.clear_problem();
             }
             Operation::Clear => self.data = DataDirStatus::default(),
             Operation::Prove {
@@ -305,7 +289,7 @@ impl Core {
                 is_barrier_only,
                 ..
             } => {
-                self.server.trouble = None;
+                self.server.clear_problem();
                 if !is_barrier_only {
                     self.replication
                         .proved(*synced, &observed.state, self.operations.is_idle());
@@ -332,19 +316,12 @@ impl Core {
                     ledger.reached = None;
                 });
                 self.data = DataDirStatus::default();
-                self.server.trouble = None;
+                self.server.clear_problem();
                 if matches!(operation, Operation::Clone { .. }) {
                     // The copy may be of another major version.
                     self.actions.push(Action::FindBinaries);
                     self.copy.is_kept = false;
-                    self.retries.failed_copies = 0;
-                    self.retries.copies += 1;
-                    if self.retries.clones > 0 {
-                        // Copies that complete and never stream burden their source, too.
-                        let pause_ms = COPY_RETRY.pause_ms(self.retries.clones);
-                        self.retries.postpone(Kind::Clone, observed.now.plus(pause_ms));
-                    }
-                    self.retries.clones = self.retries.clones.saturating_add(1);
+                    self.retries.cloned(observed.now);
                     self.reinit.from_leader = false;
                     if std::mem::take(&mut self.reinit.is_pending) {
                         self.finish_in_pause();
@@ -370,14 +347,9 @@ impl Core {
         let why = failure.to_string();
         self.health.doubt(observed.now);
         self.actions.warn(format!("{what} failed: {why}"));
-        self.server.trouble = Some(format!("{what} failed: {why}"));
-        let pause_ms = self.pause_after_failure(operation, failure);
-        self.retries.postpone(what, observed.now.plus(pause_ms));
+        self.server.set_problem(format!("{what} failed: {why}"));
+        self.retries.failed(operation, failure, observed.now);
         match operation {
-            Operation::ReadEnd { .. } => {
-                self.retries.unreadable = self.retries.unreadable.saturating_add(1);
-            }
-            Operation::Clone { .. } => self.retries.clones = self.retries.clones.saturating_add(1),
             Operation::Resume { .. } => self.begin(Operation::Fence(why), observed),
             Operation::Prepare { .. } if failure.is_permanent() => self.give_up_preparation(why),
             Operation::Stop(_) => self.role.killed(observed.now),
@@ -389,41 +361,18 @@ impl Core {
             Operation::RestartStandby { .. } => {
                 if observed.guard.postmaster.is_some() {
                     // It runs with its former settings, and its report lists which ones were refused.
-                    self.server.trouble = None;
+                    self.server.clear_problem();
                 }
                 self.end_restart(Some(why));
             }
             Operation::Cutover { .. } if observed.guard.postmaster.is_some() => {
-                self.server.restarts_in_place = None
+                self.server.restart_in_place_after(None)
             }
-            Operation::Configure { .. } => self.replication.configured = None,
+            Operation::Configure { .. } => self.replication.forget_written(),
             // It is repeated, at the latest by a promotion.
-            Operation::ArmStandby(_) => self.server.trouble = None,
+            Operation::ArmStandby(_) => self.server.clear_problem(),
             Operation::SyncStandbySlots(_) | Operation::MaintainPrimary { .. } => self.slots.forget(),
             _ => {}
         }
-    }
-
-    /// Pause before a failed operation is repeated. It doubles for copies, which are a burden on their source.
-    fn pause_after_failure(&mut self, operation: &Operation, failure: &Failure) -> u64 {
-        match operation {
-            Operation::Clone { .. } | Operation::Rewind { .. }
-                if failure.is_permanent() && self.retries.failed_copies >= PERMANENT_AFTER =>
-            {
-                return PERMANENT_RETRY_MS;
-            }
-            Operation::Clone { .. } | Operation::Rewind { .. } => {}
-            // Nothing waits for it.
-            Operation::SyncStandbySlots(_)
-            | Operation::ArmStandby(_)
-            | Operation::MaintainPrimary {
-                checkpoint: false, ..
-            } => return SLOT_SYNC_RETRY_MS,
-            Operation::CopySlots { .. } => return COPY_SLOTS_RETRY_MS,
-            _ => return RETRY_MS,
-        }
-        let pause_ms = COPY_RETRY.pause_ms(self.retries.failed_copies);
-        self.retries.failed_copies = self.retries.failed_copies.saturating_add(1);
-        pause_ms
     }
 }

@@ -157,7 +157,7 @@ impl Core {
                 "this standby does not count toward a failover until it has caught up, because {why}"
             ));
             let copy = self.new_copy(observed);
-            self.replication.promise = None;
+            self.replication.void_promise();
             self.record(|ledger| {
                 ledger.incarnation = Some(copy);
                 ledger.found_data = true;
@@ -169,7 +169,7 @@ impl Core {
             ));
             self.data.set_end(None, observed.now);
             self.data.data = Data::Broken(why);
-            self.replication.promise = None;
+            self.replication.void_promise();
         }
     }
 }

@@ -14,6 +14,8 @@
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
 //! it observes and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
 //!
+//! A *part*, such as `Server`, `Shutdown`, `Retries` or `Replication`, has private fields, and methods that name what has happened to it.
+//!
 //! State is grouped by what it belongs to, and a group is replaced as a whole when its subject changes. Put a new field into the
 //! group with the shortest life that fits, so that nothing has to reset it.
 //!
@@ -61,9 +63,11 @@ mod report;
 mod requests;
 mod restore;
 mod restore_command;
+mod retries;
 mod role;
 mod self_tests;
 mod server;
+mod shutdown;
 mod slot_copies;
 mod slots;
 mod stall;
@@ -92,10 +96,7 @@ pub use self_tests::{Check, CheckResult};
 pub use slot_copies::{CopyPlan, DECODES_ON_STANDBYS, SlotOwners};
 pub use slots::{CopySettings, LogicalSlots, MissingSlots, SlotWork};
 
-use crate::cluster::{
-    DataMove, Epoch, FAILED_MS, Failure, Incarnation, Moment, Report, SelfTests, SyncMode, Test, TestProblem,
-    WalEnd,
-};
+use crate::cluster::{DataMove, Epoch, Failure, Incarnation, Moment, Report, SyncMode};
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
 use crate::guard::Exit;
@@ -106,20 +107,21 @@ use failsafe::FailsafePromise;
 use guard_pulse::GuardPulse;
 use health::Health;
 use ledger::LedgerRecord;
-use operation::{Kind, RunningOperations};
+use operation::RunningOperations;
 use postmaster::Postmaster;
 use primary::PrimaryWatch;
 use read_back::{Expected, Finding, ReadBack};
 use reinit::ReinitRequest;
 use replication::Replication;
 use requests::Requests;
+use retries::Retries;
 use role::LocalRole;
 use self_tests::SelfTester;
 use server::{PostmasterEnd, Server};
+use shutdown::Shutdown;
 use slots::SlotKeeper;
 use stall::Stall;
 use status_messages::Lines;
-use std::collections::BTreeMap;
 use tracing::Level;
 
 /// Longest time between two steps, ms.
@@ -145,10 +147,7 @@ pub struct Core {
     run: u64,
     /// Whether this node has applied everything that the leader had applied when it first answered.
     caught_up: bool,
-    /// Set once the daemon was asked to stop.
-    shutdown: Option<Shutdown>,
-    /// Set instead while the primary prepares that stop.
-    stop_deferred_at: Option<Moment>,
+    shutdown: Shutdown,
 
     // What it has observed and done on this machine, across postmasters and epochs.
     server: Server,
@@ -188,15 +187,6 @@ pub struct Core {
     actions: Actions,
 }
 
-/// The shutdown of the daemon.
-#[derive(Debug, Default)]
-struct Shutdown {
-    /// Since when PostgreSQL is down.
-    down_since: Option<Moment>,
-    /// Whether PostgreSQL is a primary from which a standby streamed, so that clients wait for the end of its shutdown.
-    has_standby: bool,
-}
-
 /// The actions of one step, in order.
 #[derive(Debug, Default)]
 struct Actions(Vec<Action>);
@@ -225,40 +215,6 @@ impl Actions {
     }
 }
 
-/// What earlier attempts have taught.
-#[derive(Debug, Default)]
-struct Retries {
-    /// Earliest time of the next attempt, by kind of operation that failed.
-    at: BTreeMap<Kind, Moment>,
-    /// Consecutive failures to inspect the data or to read the end of its WAL.
-    unreadable: u32,
-    /// Consecutive failures to copy or rewind the data.
-    failed_copies: u32,
-    /// Copies made since this node last streamed from a primary.
-    copies: usize,
-    /// Clones that have failed or completed since then, or since an operator asked for one; each uses the next source.
-    clones: u32,
-    /// End of the WAL before the last rewind.
-    rewound: Option<WalEnd>,
-}
-
-impl Retries {
-    /// Whether this may be tried now.
-    fn may(&self, what: Kind, now: Moment) -> bool {
-        self.at.get(&what).is_none_or(|at| now >= *at)
-    }
-
-    fn postpone(&mut self, what: Kind, until: Moment) {
-        self.at.insert(what, until);
-    }
-
-    /// Lets the next clone begin at once, with the first source.
-    fn forget_clones(&mut self) {
-        self.clones = 0;
-        self.at.remove(&Kind::Clone);
-    }
-}
-
 /// What was last published or logged.
 #[derive(Debug)]
 struct LastPublished {
@@ -279,8 +235,7 @@ impl Core {
             role: LocalRole::new(running),
             run,
             caught_up: false,
-            shutdown: None,
-            stop_deferred_at: None,
+            shutdown: Shutdown::default(),
             server: Server::default(),
             stall: Stall::default(),
             replay_rate: replay_rate::ReplayRate::default(),
@@ -352,7 +307,7 @@ impl Core {
             }
             Event::ArmFailed(epoch) => {
                 self.operations.main = None;
-                self.replication.configured = None;
+                self.replication.forget_written();
                 self.end_epoch(epoch, "the guard did not accept the lease deadline".to_owned());
             }
             Event::DiskChecked(check) => {
@@ -371,8 +326,8 @@ impl Core {
             Event::Checked(check, result) => self.tests.checked(&check, result, now),
             Event::BinaryChecked(result) => self.binary_checked(result, observed),
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
-            Event::ConfigurationSaved => self.server.saving = false,
-            Event::Reread => self.replication.reread = true,
+            Event::ConfigurationSaved => self.server.saved(),
+            Event::Reread => self.replication.require_reload(),
             Event::Request(request, ticket) => self.take_request(&request, ticket, observed),
             Event::Stop if observed.state.pause.is_on() => {
                 self.actions
@@ -385,9 +340,9 @@ impl Core {
                 let epoch = self.role.verified_epoch();
                 let is_followed = |epoch| observed.others().any(|other| decide::view::streams(other, epoch));
                 if epoch.is_some_and(is_followed) && self.requests.restart.is_none() {
-                    self.stop_deferred_at = Some(now);
+                    self.shutdown.prepare(now);
                 } else {
-                    self.shutdown = Some(Shutdown::default());
+                    self.shutdown.stop();
                 }
             }
         }
@@ -405,7 +360,8 @@ impl Core {
         self.check_health(observed);
         self.watch_target(observed);
         self.observe(observed)?;
-        self.run_self_tests(observed);
+        self.tests
+            .run(observed, &self.health.tablespaces, &self.stall, &mut self.actions);
         let runs_epoch = self.role.epoch().is_some();
         let serves = self.role.is_verified_primary();
         let leads = serves || observed.is_standby_leader();
@@ -424,7 +380,7 @@ impl Core {
         self.watch_upstream_rewind(observed);
         self.watch_restarts(observed);
         if self.why_to_restart(observed).is_some() {
-            self.server.restarts_in_place = self.role.epoch();
+            self.server.restart_in_place_after(self.role.epoch());
         }
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(observed);
@@ -482,33 +438,6 @@ impl Core {
         }
     }
 
-    /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
-    fn run_self_tests(&mut self, observed: &Observation) {
-        let before = std::mem::take(&mut self.tests.results);
-        for check in self.tests.update(observed, &self.health.tablespaces, &self.stall) {
-            self.actions.push(Action::Check(check));
-        }
-        let is_new = |problem: &&TestProblem, known: &SelfTests| {
-            problem.has_failed_for(FAILED_MS) && known.failure(&[problem.test], FAILED_MS).is_none()
-        };
-        let now = &self.tests.results;
-        for problem in now.problems.iter().filter(|problem| is_new(problem, &before)) {
-            self.actions.warn(format!("self-test failed: {}", problem.detail));
-        }
-        let is_tested = |problem: &&TestProblem| {
-            observed.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test)
-        };
-        for problem in before
-            .problems
-            .iter()
-            .filter(is_tested)
-            .filter(|problem| is_new(problem, now))
-        {
-            self.actions
-                .info(format!("self-test no longer fails (was: {})", problem.detail));
-        }
-    }
-
     /// Records what the guard, the probe and the leader have reported; fails if this node must not take part.
     fn observe(&mut self, observed: &Observation) -> Result<(), Unfit> {
         self.may_take_part(observed)?;
@@ -552,8 +481,7 @@ impl Core {
         let followed = self.postmaster.streamed_in(observed) == Some(state.epoch);
         if followed {
             self.copy.streams();
-            self.retries.copies = 0;
-            self.retries.forget_clones();
+            self.retries.streams();
         }
         let led = self.role.verified_epoch() == Some(state.epoch);
         let reached = state.timeline();
@@ -574,11 +502,8 @@ impl Core {
     /// Records how a postmaster would end, and that it has.
     fn note_end(&mut self, observed: &Observation) {
         let process = self.process(observed);
-        if process != Process::Ending || !observed.guard.connected {
-            self.server.ending_since = None;
-        } else {
-            self.server.ending_since.get_or_insert(observed.now);
-        }
+        let has_leftovers = process == Process::Ending && observed.guard.connected;
+        self.server.note_leftovers(has_leftovers, observed.now);
         if observed.guard.connected && observed.guard.postmaster.is_none() && self.is_end_unasked() {
             self.role.killed(observed.now);
         }
@@ -586,20 +511,7 @@ impl Core {
             && self.operations.is_idle()
             && let Some(epoch) = self.role.epoch()
         {
-            let exit = observed.last_exit();
-            // An operation that fails because the server is dying is not the cause.
-            let was_killed = self.server.ending == PostmasterEnd::Unasked
-                && matches!(observed.guard.last_exit, Some(Exit::Signal(_) | Exit::GuardDied));
-            let why = match self.server.trouble.clone().filter(|_| !was_killed) {
-                Some(trouble) if trouble.starts_with("was ") => format!("PostgreSQL {trouble}"),
-                Some(trouble) => trouble,
-                None if observed.guard.fenced == Some(epoch)
-                    && observed.now >= decide::lease::stop_at(observed.lease.until) =>
-                {
-                    "the guard stopped PostgreSQL because its lease was not renewed".to_owned()
-                }
-                None => format!("PostgreSQL {exit}"),
-            };
+            let why = self.server.why_ended(epoch, observed);
             self.data.set_end(None, observed.now);
             self.actions.push(Action::Disarm);
             self.end_epoch(epoch, why);
@@ -609,12 +521,12 @@ impl Core {
     /// Records that no postmaster is, or will become, primary in this epoch.
     fn end_epoch(&mut self, epoch: Epoch, why: String) {
         self.role = LocalRole::new(None);
-        self.server.ended = Some((epoch, why));
+        self.server.end_running(epoch, why);
     }
 
     /// Whether the postmaster is a verified primary that this node is not stopping.
     fn is_end_unasked(&self) -> bool {
-        self.role.is_verified_primary() && self.server.ending == PostmasterEnd::Unasked
+        self.role.is_verified_primary() && self.server.ending() == PostmasterEnd::Unasked
     }
 
     /// Compares the newest probe with the written and the agreed settings.
@@ -624,13 +536,12 @@ impl Core {
         let Some(probe) = self.read_back.probe(observed).filter(|_| !writes) else {
             return;
         };
-        let promise = self.replication.promise.map(|promise| promise.epoch);
-        let written = self.replication.configured.as_ref();
+        let promise = self.replication.promise().map(|promise| promise.epoch);
         let expected = Expected {
             is_primary: self.role.is_verified_primary(),
             was_reloaded: self.recorder.seen.predates_reload(&probe),
             has_promised: promise.is_some() && promise == observed.state.primacy.fencing(),
-            config: written.filter(|_| !self.replication.reread),
+            config: self.replication.loaded(),
         };
         for finding in self.read_back.compare(observed, &probe, expected) {
             match finding {
@@ -640,20 +551,20 @@ impl Core {
                          primary for now"
                     ));
                     self.abort(Slot::Proof);
-                    self.replication.configured = None;
+                    self.replication.forget_written();
                 }
                 Finding::PromiseVoid => {
                     self.actions.warn(
                         "primary_conninfo was changed externally while an epoch is being fenced; stopping replication again",
                     );
-                    self.replication.promise = None;
+                    self.replication.void_promise();
                 }
                 Finding::Changed(names) => {
                     self.actions.warn(format!(
                         "external change of {names} detected; restoring the configured values. Hint: \
                          use `matriarch edit-config` to change a setting"
                     ));
-                    self.replication.configured = None;
+                    self.replication.forget_written();
                 }
                 Finding::NeedsOperator(why) => self.actions.warn(why),
             }
@@ -663,7 +574,7 @@ impl Core {
     /// Publishes the report; an important change is sent at once.
     fn publish(&mut self, observed: &Observation, renews: bool) {
         if observed.guard.postmaster.is_some() {
-            self.server.ending = PostmasterEnd::now(&self.operations);
+            self.server.runs(&self.operations);
         }
         let report = self.report(observed);
         self.copy.was_offered |= report.offer.is_some();
@@ -683,17 +594,14 @@ impl Core {
     fn may_exit(&mut self, observed: &Observation) -> bool {
         // An adopted PostgreSQL that this cluster has not changed keeps running.
         let is_down = self.process(observed) == Process::Down || self.runs_adopted(observed);
-        let is_over = is_down && self.operations.is_idle();
-        match &mut self.shutdown {
-            None => false,
-            // A witness has nothing to stop.
-            Some(_) if !observed.has_postgres() => true,
-            Some(_) if !is_over => false,
-            Some(shutdown) => {
-                let since = *shutdown.down_since.get_or_insert(observed.now);
-                !observed.is_holder() || observed.now.since(since) > FAREWELL_MS
-            }
+        if !observed.has_postgres() {
+            return self.shutdown.is_stopping();
         }
+        if !is_down || !self.operations.is_idle() {
+            return false;
+        }
+        let down_ms = self.shutdown.note_down(observed.now);
+        down_ms.is_some_and(|ms| !observed.is_holder() || ms > FAREWELL_MS)
     }
 
     /// State of the PostgreSQL process, as far as a duty depends on it.
@@ -707,18 +615,6 @@ impl Core {
     fn runs_adopted(&self, observed: &Observation) -> bool {
         let runs = matches!(self.process(observed), Process::Up(_));
         self.ledger.is_adopted && runs && self.role.epoch().is_none()
-    }
-
-    fn is_leaving(&self) -> bool {
-        self.shutdown.is_some()
-    }
-
-    /// See [`Report::is_stopping`].
-    fn announces_stop(&self) -> bool {
-        match &self.shutdown {
-            Some(shutdown) => shutdown.has_standby || self.role.epoch().is_none(),
-            None => self.stop_deferred_at.is_some(),
-        }
     }
 
     /// Whether clients may be served, also while another member is prepared to take over.

@@ -78,7 +78,7 @@ impl Core {
                 "processes of a terminated PostgreSQL server are still running".to_owned(),
             ));
         }
-        if self.is_leaving() && self.process(observed) != Process::Down {
+        if self.shutdown.is_stopping() && self.process(observed) != Process::Down {
             return if self.runs_adopted(observed) {
                 Vec::new()
             } else {
@@ -96,7 +96,7 @@ impl Core {
             {
                 return vec![stop];
             }
-            let is_due = self.retries.may(Kind::Exchange, observed.now) && !self.is_leaving();
+            let is_due = self.retries.may(Kind::Exchange, observed.now) && !self.shutdown.is_stopping();
             return if is_due {
                 begin(Operation::MoveData(step))
             } else {
@@ -107,7 +107,7 @@ impl Core {
         if let Some(inspection) = self.next_inspection(observed) {
             return begin(inspection);
         }
-        if self.is_leaving() || self.is_held_back(observed) {
+        if self.shutdown.is_stopping() || self.is_held_back(observed) {
             return Vec::new();
         }
         match self.next_restart_step(observed) {
@@ -125,7 +125,7 @@ impl Core {
             .role
             .epoch()
             .and_then(|_| observed.settings.primary_stop_bound_s());
-        let has_standby = self.shutdown.as_ref().is_some_and(|it| it.has_standby);
+        let has_standby = self.shutdown.has_standby();
         Stop::Leaving {
             patience_s: bound.unwrap_or(if has_standby { HAND_OVER_S } else { LEAVE_S }),
             has_standby,
@@ -146,7 +146,7 @@ impl Core {
         }
         // A stop that was called off needs a checkpoint of its own when it is asked for again.
         let is_planned =
-            matches!(self.duty, Duty::StepDown(_) | Duty::Cutover(_)) || self.stop_deferred_at.is_some();
+            matches!(self.duty, Duty::StepDown(_) | Duty::Cutover(_)) || self.shutdown.is_preparing();
         if !is_planned && self.requests.restart.is_none() {
             self.role.forget_prepared_stop();
             self.abort(Slot::Checkpoint);
@@ -155,7 +155,7 @@ impl Core {
             return;
         };
         let stale = match (operation, &self.duty) {
-            (_, _) if self.is_leaving() => true,
+            (_, _) if self.shutdown.is_stopping() => true,
             (running, _) if running.epoch().is_some() => self.role.epoch() != running.epoch(),
             // The operations above notice that themselves, and clean up.
             (_, _) if self.is_stopped_by_others(observed) => true,
@@ -274,7 +274,7 @@ impl Core {
     fn configuration(&self, observed: &Observation, upstream: Option<&Endpoint>) -> DesiredConfig {
         let alone = self.primary.is_gone(observed.now);
         // Only a restart begins to hold logins. A restarted daemon leaves them as they are until its own barrier.
-        let written = self.replication.configured.as_ref();
+        let written = self.replication.written();
         let are_held = written.map_or(observed.holds_logins(), |written| written.holds_logins);
         DesiredConfig {
             holds_logins: are_held && self.role.epoch().is_some() && !self.is_replicated(observed),
@@ -296,7 +296,7 @@ impl Core {
                 origin,
                 timeline,
             } => vec![self.become_primary(observed, *epoch, *origin, *timeline)],
-            Duty::Serve(epoch) if self.stop_deferred_at.is_some() => {
+            Duty::Serve(epoch) if self.shutdown.is_preparing() => {
                 self.serve_and_prepare(observed, *epoch, Before::Restart)
             }
             Duty::Serve(epoch) => self.serve(observed, *epoch),
@@ -456,7 +456,7 @@ impl Core {
 
     /// Whether the primary has to write `synchronous_standby_names`, or to prove it.
     fn is_set_change_due(&self, observed: &Observation) -> bool {
-        let written = self.replication.configured.as_ref();
+        let written = self.replication.written();
         written.is_none_or(|written| written.names != self.configuration(observed, None).names)
             || self
                 .role
@@ -483,11 +483,7 @@ impl Core {
                 self.role.epoch().is_some()
                     || self.operations.stops()
                     || observed.guard.postmaster != Some(*postmaster)
-                    || self
-                        .replication
-                        .configured
-                        .as_ref()
-                        .is_some_and(DesiredConfig::is_nameless)
+                    || self.replication.written().is_some_and(DesiredConfig::is_nameless)
             }
             _ => false,
         }
@@ -570,7 +566,7 @@ impl Core {
             return None;
         }
         let wanted = self.configuration(observed, upstream.as_ref());
-        let is_other = self.replication.configured.as_ref() != Some(&wanted);
+        let is_other = self.replication.written() != Some(&wanted);
         match self.process(observed) {
             Process::Down if self.defers_start(observed) => None,
             Process::Down if self.retries.may(Kind::Start, observed.now) => self
@@ -628,11 +624,7 @@ impl Core {
         let probe = self.read_back.probe(observed)?;
         let is_due = !self.postmaster.is_armed
             && !probe.in_force.names.is_empty()
-            && self
-                .replication
-                .configured
-                .as_ref()
-                .is_some_and(|it| !it.is_nameless())
+            && self.replication.written().is_some_and(|it| !it.is_nameless())
             && self.operations.proof.is_none()
             && self.retries.may(Kind::Restartpoint, observed.now);
         is_due.then_some(Operation::ArmStandby(observed.guard.postmaster?))
@@ -710,7 +702,7 @@ impl Core {
         if effective.remove_on_diverged_timelines == Some(true) || cannot {
             return Some(Step::RequireReinit(why.to_owned()));
         }
-        if self.retries.rewound.is_some() && self.retries.rewound == self.data.end {
+        if self.retries.has_rewound_in_vain(self.data.end) {
             // Data that briefly ran as a standby has the diverged records in its WAL only, not in its data files: pg_rewind then
             // finds nothing to do, and PostgreSQL would replay them again.
             return Some(Step::RequireReinit(format!(
@@ -763,8 +755,7 @@ impl Core {
         } else {
             observed.clone_sources(primary)
         };
-        // What failed with one source may succeed with the next.
-        let at = sources.get(self.retries.clones as usize % sources.len())?.clone();
+        let at = self.retries.next_source(&sources)?.clone();
         let system_id = self.expected_system_id(observed);
         let keeps_old = system_id != observed.state.system_id || asked.keeps_old || self.copy.is_kept;
         let rebuilds = asked.rebuilds && observed.settings.postgresql.use_slots;
@@ -772,7 +763,7 @@ impl Core {
             spaces: observed.tablespaces_of(&at),
             at: Some(at),
             system_id,
-            made: self.retries.copies,
+            made: self.retries.copies(),
             // Another method may overwrite the old data, or restore a backup of it.
             methods: if keeps_old {
                 vec!["basebackup".to_owned()]
@@ -807,7 +798,7 @@ impl Core {
             at: None,
             spaces: Vec::new(),
             system_id: observed.state.system_id,
-            made: self.retries.copies,
+            made: self.retries.copies(),
             methods,
             may_remove: false,
             keeps_old: false,

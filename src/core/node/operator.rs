@@ -1,11 +1,11 @@
 //! Receives operators' requests to this node, and carries out a restart of PostgreSQL, at once or scheduled.
 
+use super::Core;
 use super::action::Action;
 use super::failsafe::FailsafeRequest;
 use super::observation::Observation;
 use super::operation::Operation;
 use super::requests::PendingRestart;
-use super::{Core, Shutdown};
 use crate::cluster::{Epoch, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode, Revision};
 use crate::decide::duty::Process;
 use crate::procedure::overlap::{Activity, admit};
@@ -165,7 +165,7 @@ impl Core {
             if started || back && served {
                 self.end_restart(None);
             } else if lost || failed || dropped || observed.now >= restart.until {
-                let why = self.server.trouble.clone();
+                let why = self.server.problem();
                 self.end_restart(Some(why.unwrap_or_default()));
             }
         }
@@ -204,7 +204,7 @@ impl Core {
 
     /// Begins the restart of the daemon if the installed binary can run, and the rolling restart still requires it.
     pub(super) fn binary_checked(&mut self, result: Result<(), Failure>, observed: &Observation) {
-        let is_due = !self.is_leaving()
+        let is_due = !self.shutdown.is_stopping()
             && rolling_duty(observed).is_some_and(|duty| duty.since == self.requests.rolling_since);
         match (result, &mut self.requests.rolling) {
             (Err(why), Some((_, progress))) => {
@@ -216,7 +216,7 @@ impl Core {
                 self.actions
                     .info("restarting the daemon with the new Matriarch binary; stopping PostgreSQL first");
                 self.requests.replaces_binary = true;
-                self.shutdown = Some(Shutdown::default());
+                self.shutdown.stop();
             }
             // If the duty returns, the check is repeated.
             _ => self.requests.rolling_since = Revision(0),

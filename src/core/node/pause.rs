@@ -63,13 +63,13 @@ impl Core {
     pub(super) fn save_configuration(&mut self, observed: &Observation) {
         let config = &observed.state.config;
         let ours = self.caught_up
-            && !self.server.saving
+            && !self.server.is_saving()
             && self.operations.is_idle()
             && !self.runs_adopted(observed)
             && matches!(self.process(observed), Process::Up(Some(_)));
         if ours && !config.is_empty() && self.postmaster.saved_config.as_ref() != Some(config) {
             self.postmaster.saved_config = Some(config.clone());
-            self.server.saving = true;
+            self.server.save();
             self.actions.push(Action::SaveConfiguration(config.clone()));
         }
     }

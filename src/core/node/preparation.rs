@@ -7,9 +7,9 @@
 //!
 //! This only saves time. Which member may be promoted is decided after the stop, as always.
 
+use super::Core;
 use super::observation::Observation;
 use super::operation::{Before, Slot};
-use super::{Core, Shutdown};
 use crate::cluster::{
     Epoch, FAILED_MS, Failure, Lsn, MemberName, Moment, PreparationReport, Revision, SyncMode, Test,
     permanent,
@@ -273,7 +273,7 @@ impl CatchUp {
 impl Core {
     /// The planned stop that waits for its preparation. A failover does not, and neither does a primary that cannot do its work.
     fn purpose(&self, observed: &Observation) -> Option<Purpose> {
-        let tests = &self.tests.results;
+        let tests = self.tests.results();
         let is_impaired = tests.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
             || tests.has_primary_vip && tests.failure(&[Test::ClientLink], FAILED_MS).is_some()
             || observed
@@ -285,7 +285,7 @@ impl Core {
             .verified_epoch()
             .filter(|_| !is_impaired && self.is_serving())?;
         match self.duty {
-            Duty::Serve(_) => self.stop_deferred_at.map(|_| Purpose::Shutdown),
+            Duty::Serve(_) if self.shutdown.is_preparing() => Some(Purpose::Shutdown),
             Duty::StepDown(_) => {
                 let asked = observed
                     .state
@@ -330,19 +330,18 @@ impl Core {
         {
             self.on_prepared(epoch, observed);
         }
-        let is_done = purpose == Some(Purpose::Shutdown) && self.may_stop();
-        // A switchover takes the place of that preparation, but not of its limit.
-        let is_over = |at: &mut Moment| {
-            is_done
-                || matches!(purpose, None | Some(Purpose::Cutover))
-                || observed.now.since(*at) > limit_ms(observed)
+        let Some(since) = self.shutdown.preparing_since() else {
+            return;
         };
-        if self.stop_deferred_at.take_if(is_over).is_some() {
+        let is_over = match purpose {
+            Some(Purpose::Shutdown) => self.may_stop(),
+            // It takes the place of that preparation, but not of its limit.
+            Some(Purpose::Switchover(..)) => false,
+            Some(Purpose::Cutover) | None => true,
+        };
+        if is_over || observed.now.since(since) > limit_ms(observed) {
             self.abort(Slot::Checkpoint);
-            self.shutdown = Some(Shutdown {
-                has_standby: true,
-                ..Shutdown::default()
-            });
+            self.shutdown.stop();
         }
     }
 
@@ -417,7 +416,7 @@ impl Core {
                 // The operation has abandoned it.
                 Purpose::Cutover => {}
             }
-            self.server.trouble = None;
+            self.server.clear_problem();
         }
     }
 

@@ -13,18 +13,15 @@ use std::collections::BTreeSet;
 /// What this node has written, promised and proved.
 #[derive(Debug)]
 pub(super) struct Replication {
-    /// The configuration last written for this postmaster.
-    pub(super) configured: Option<DesiredConfig>,
+    configured: Option<DesiredConfig>,
     /// Set after the node file was read again: PostgreSQL's files are written and reloaded even if nothing changed.
-    pub(super) reread: bool,
+    reread: bool,
     /// Whether `synchronous_standby_names` was empty before its present value.
-    pub(super) nameless: bool,
+    nameless: bool,
     /// Whether this run of the daemon has made PostgreSQL the primary, instead of taking over a running one.
-    pub(super) has_begun_epoch: bool,
-    /// The fencing promise, once this run of the daemon has fulfilled it.
-    pub(super) promise: Option<Promise>,
-    /// Newest change of the synchronous standbys that is proved.
-    pub(super) synced: Option<SyncProof>,
+    has_begun_epoch: bool,
+    promise: Option<Promise>,
+    synced: Option<SyncProof>,
 }
 
 impl Default for Replication {
@@ -47,10 +44,62 @@ impl Replication {
         self.configured.as_ref() != Some(wanted) || self.reread
     }
 
-    /// Records that this configuration is written for a primary that runs.
-    pub(super) fn configure(&mut self, wanted: DesiredConfig) {
+    /// The configuration last written for this postmaster.
+    pub(super) fn written(&self) -> Option<&DesiredConfig> {
+        self.configured.as_ref()
+    }
+
+    /// The same, unless a reload is due.
+    pub(super) fn loaded(&self) -> Option<&DesiredConfig> {
+        if self.reread { None } else { self.written() }
+    }
+
+    /// Records that PostgreSQL's settings may differ from what was written.
+    pub(super) fn forget_written(&mut self) {
+        self.configured = None;
+    }
+
+    /// Has the files written and reloaded, even if nothing has changed.
+    pub(super) fn require_reload(&mut self) {
+        self.reread = true;
+    }
+
+    /// Records that this configuration is written for a standby that starts.
+    pub(super) fn configure_standby(&mut self, wanted: DesiredConfig) {
+        self.configured = Some(wanted);
+    }
+
+    /// Records that this configuration is written for a server that runs. The reload is certain only if it `answers`.
+    pub(super) fn configure(&mut self, wanted: DesiredConfig, answers: bool) {
         self.nameless |= self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         self.configured = Some(wanted);
+        self.reread &= !answers;
+    }
+
+    /// Records that the primary ran before, with unknown settings.
+    pub(super) fn adopted(&mut self) {
+        self.nameless = true;
+    }
+
+    /// The fencing promise, once this run of the daemon has fulfilled it.
+    pub(super) fn promise(&self) -> Option<Promise> {
+        self.promise
+    }
+
+    /// Records a fulfilled promise, which is void unless it is for the `newest` epoch in the ledger.
+    pub(super) fn promised(&mut self, promise: Promise, newest: Epoch) {
+        self.promise = (promise.epoch == newest).then_some(promise);
+        self.forget_written();
+    }
+
+    /// Records that the promise must be fulfilled again.
+    pub(super) fn void_promise(&mut self) {
+        self.promise = None;
+    }
+
+    /// The newest change of the synchronous standbys that is proved.
+    pub(super) fn synced(&self) -> Option<SyncProof> {
+        self.synced
     }
 
     /// Records that this configuration is written for a server that becomes primary. It reads the names at its start, or is armed before

@@ -90,15 +90,16 @@ impl Core {
                 .iter()
                 .map(|name| (Code::DuplicateStandbyName, super::impostors::warning(name))),
         );
+        let is_stopping_standby = self.shutdown.is_stopping() && self.role.epoch().is_none();
         let mut monitoring = observed.monitoring.clone();
         monitoring
             .conditions
             .extend(own.map(|(code, text)| Condition::new(code, text)));
         Report {
-            promise: self.replication.promise,
-            again: self.requests.restarts_after().or(self.server.restarts_in_place),
+            promise: self.replication.promise(),
+            again: self.requests.restarts_after().or(self.server.restarts_after()),
             scheduled_restart: self.requests.scheduled(),
-            synced: self.replication.synced,
+            synced: self.replication.synced(),
             primary_node: self.primary.reachability,
             alone: self.read_back.alone(),
             rearmed: self.rearmed(observed),
@@ -121,7 +122,7 @@ impl Core {
             pause_request: self.role.prepared_stop().and_then(PreparedStop::pause_request),
             requests_pauses: true,
             preparation: self.preparation_report(observed).map(Box::new),
-            is_stopping: self.announces_stop(),
+            is_stopping: self.shutdown.has_standby() || is_stopping_standby,
             archive: observed.server.archive,
             proxy: config.proxy_address(),
             vip_status: observed.vip,
@@ -138,7 +139,7 @@ impl Core {
             impostors,
             late_ms: 0,
             late_responses: Default::default(),
-            self_tests: self.tests.results.clone(),
+            self_tests: self.tests.results().clone(),
             procedures: self
                 .requests
                 .rolling
@@ -154,7 +155,7 @@ impl Core {
     fn damage_warning(&self, observed: &Observation) -> Option<String> {
         let promise = self
             .replication
-            .promise
+            .promise()
             .filter(|promise| Some(promise.epoch) == observed.state.primacy.fencing())?;
         Some(format!(
             "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start \
@@ -166,7 +167,7 @@ impl Core {
     fn why_unpromotable(&self, observed: &Observation) -> Option<String> {
         let tried = self.health.promotion_backoff.why(observed.now).map(str::to_owned);
         let unfit = self.health.stuck(observed.now).or(tried);
-        let disk = self.tests.results.failure(&Test::OF_DISKS, LASTING_MS);
+        let disk = self.tests.results().failure(&Test::OF_DISKS, LASTING_MS);
         let lacks = || self.why_behind_failsafe(observed);
         let late = self
             .data
@@ -236,9 +237,10 @@ impl Core {
             return EpochClaim::None;
         }
         // The epoch was used and PostgreSQL does not run: it is over, even if a restarted daemon no longer knows how it ended.
-        let known = self.server.ended.as_ref().filter(|(ended, _)| *ended >= epoch);
-        let why = known
-            .map_or("PostgreSQL is not running", |(_, why)| why)
+        let why = self
+            .server
+            .cause_of_end(epoch)
+            .unwrap_or("PostgreSQL is not running")
             .to_owned();
         match self.process(observed) {
             // The claim includes the end of the WAL, so it waits until that is read.
@@ -258,7 +260,7 @@ impl Core {
 
     fn end_is_known(&self, observed: &Observation) -> bool {
         let nothing_there = matches!(self.data.data, Data::Absent | Data::Broken(_));
-        let given_up = self.retries.unreadable >= UNREADABLE_AFTER;
+        let given_up = self.retries.failed_reads() >= UNREADABLE_AFTER;
         let known = self.data.end.is_some() || nothing_there || given_up || self.is_read_slow(observed);
         known && self.health.is_known(observed.now)
     }
@@ -354,8 +356,8 @@ impl Core {
                 self.why_not_started(observed)
                     .map(|why| format!("PostgreSQL did not start: {why}"))
             };
-            let trouble = self.divergence().or_else(|| self.server.trouble.clone());
-            return trouble
+            let problem = self.divergence().or_else(|| self.server.problem());
+            return problem
                 .map(|why| self.with_start_error(observed, why))
                 .or_else(message)
                 .or_else(|| self.read_back.lasting().cloned())
@@ -438,9 +440,8 @@ impl Core {
                 .pending_restart
                 .push((PostgresReport::BINARIES.to_owned(), old, new));
         }
-        let written = self.replication.configured.as_ref();
-        report.is_reloading = written.is_none_or(|written| written.settings != observed.settings)
-            || self.replication.reread
+        let loaded = self.replication.loaded();
+        report.is_reloading = loaded.is_none_or(|loaded| loaded.settings != observed.settings)
             || self.operations.main().is_some_and(Operation::configures)
             || self.read_back.probe(observed).is_none();
         report.timeline = probe
@@ -509,14 +510,14 @@ impl Core {
             Process::Up(None) => PostgresState::Starting,
             Process::Ending => PostgresState::Stopping,
             Process::Down if restarts => PostgresState::Restarting,
-            Process::Down => self.server.ending.word(observed.state.pause.is_on()),
+            Process::Down => self.server.ending().word(observed.state.pause.is_on()),
         }
     }
 
     fn reported_role(&self, observed: &Observation) -> Role {
         match self.process(observed) {
             Process::Up(Some(role)) => role,
-            _ if self.server.ended.is_some() => Role::Demoted,
+            _ if self.server.was_primary() => Role::Demoted,
             _ if self.data.system_id().is_none() => Role::Uninitialized,
             _ => Role::Replica,
         }
@@ -546,7 +547,7 @@ impl Core {
 
     /// Patroni's line on what this node does while it has no action to take.
     pub(super) fn status_line(&self, observed: &Observation) -> Option<String> {
-        if !observed.has_postgres() || !self.operations.is_idle() || self.is_leaving() {
+        if !observed.has_postgres() || !self.operations.is_idle() || self.shutdown.is_stopping() {
             return None;
         }
         let streams = || observed.probe().is_some_and(|probe| probe.is_streaming());

@@ -23,7 +23,7 @@ impl Core {
             self.completed_move = required;
         } else {
             self.data = DataDirStatus::default();
-            self.replication.promise = None;
+            self.replication.void_promise();
         }
     }
 
@@ -63,7 +63,7 @@ impl Core {
 
     pub(super) fn begin_move(&mut self, step: DataMove, observed: &Observation) {
         self.callbacks.expect_stop(false);
-        self.replication.configured = None;
+        self.replication.forget_written();
         match step {
             DataMove::Install { timeline, .. } => self.actions.info(format!(
                 "restore cutover: replacing the data with the copy on timeline {timeline}"
@@ -81,15 +81,17 @@ impl Core {
         self.completed_move = Some(step);
         self.copy = DataCopy::default();
         self.wal.last_location = None;
-        self.server.trouble = match step {
-            DataMove::Lend(_) => Some("its data directory is being restored in place".to_owned()),
+        match step {
+            DataMove::Lend(_) => self
+                .server
+                .set_problem("its data directory is being restored in place"),
             DataMove::Install { .. } => {
                 self.record(|ledger| {
                     ledger.doing = None;
                     ledger.reached = None;
                 });
-                None
+                self.server.clear_problem();
             }
-        };
+        }
     }
 }

@@ -34,7 +34,7 @@ impl Core {
 
     /// What the local server may fetch from the archive now.
     pub(super) fn restore_gate(&self, observed: &Observation) -> RestoreGate {
-        let is_restored_alone = self.retries.copies > 0 && observed.restores_alone();
+        let is_restored_alone = self.retries.copies() > 0 && observed.restores_alone();
         let is_needed = self.postmaster.needs_archive_in.is_some()
             || observed.follows_archive()
             || is_restored_alone
@@ -42,7 +42,7 @@ impl Core {
         // With the other cluster's history file, a demoted primary would skip its own WAL after the fork, but keep the pages.
         let replayed = observed.probe().and_then(|probe| probe.replayed);
         let replays_own = !self.reinit.rebuilds
-            && self.retries.copies == 0
+            && self.retries.copies() == 0
             && replayed < observed.state.inherited_wal.map(|end| end.lsn);
         match observed.state.timeline() {
             _ if !is_needed || observed.state.primacy.fencing().is_some() => RestoreGate::Closed,

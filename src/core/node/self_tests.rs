@@ -5,6 +5,7 @@
 
 use super::observation::Observation;
 use super::stall::Stall;
+use super::{Action, Actions};
 use crate::cluster::{
     Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,
 };
@@ -121,8 +122,7 @@ pub(super) struct SelfTester {
     resumed_at: Moment,
     /// The number of consecutive logins that the server has logged.
     logged: u32,
-    /// The results as of the last step.
-    pub(super) results: SelfTests,
+    results: SelfTests,
 }
 
 impl SelfTester {
@@ -199,13 +199,42 @@ impl SelfTester {
         })
     }
 
-    /// Updates the results, and returns the checks to begin.
-    pub(super) fn update(
+    /// The results as of the last step.
+    pub(super) fn results(&self) -> &SelfTests {
+        &self.results
+    }
+
+    /// Begins the checks that are due, and logs when a test begins or ceases to fail.
+    pub(super) fn run(
         &mut self,
         observed: &Observation,
         tablespaces: &[Tablespace],
         stall: &Stall,
-    ) -> Vec<Check> {
+        actions: &mut Actions,
+    ) {
+        let before = std::mem::take(&mut self.results);
+        for check in self.update(observed, tablespaces, stall) {
+            actions.push(Action::Check(check));
+        }
+        let is_new = |problem: &TestProblem, known: &SelfTests| {
+            problem.has_failed_for(FAILED_MS) && known.failure(&[problem.test], FAILED_MS).is_none()
+        };
+        for problem in &self.results.problems {
+            if is_new(problem, &before) {
+                actions.warn(format!("self-test failed: {}", problem.detail));
+            }
+        }
+        for problem in &before.problems {
+            let is_tested =
+                observed.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test);
+            if is_tested && is_new(problem, &self.results) {
+                actions.info(format!("self-test no longer fails (was: {})", problem.detail));
+            }
+        }
+    }
+
+    /// Updates the results, and returns the checks to begin.
+    fn update(&mut self, observed: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
         let now = observed.now;
         if now.since(std::mem::replace(&mut self.stepped_at, now)) > STALLED_MS {
             self.resumed_at = now;

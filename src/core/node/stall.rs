@@ -282,7 +282,7 @@ impl Core {
             .min(observed.now.since(stall.unlinked_at))
             >= UNEXPLAINED_MS
             && probe.awaits_wal
-            && self.tests.results.problems.is_empty()
+            && self.tests.results().problems.is_empty()
             && self.wal_status(observed).is_none()
             && matches!(observed.upstream(), Upstream::Primary(_))
             && observed
@@ -292,7 +292,7 @@ impl Core {
 
     /// Whether the source's copy of the next record is damaged too, so that another restart is useless.
     pub(super) fn is_still_damaged(&self, observed: &Observation) -> bool {
-        self.cannot_replay(observed) && self.stall.refetches() >= REFETCHES && self.retries.copies == 0
+        self.cannot_replay(observed) && self.stall.refetches() >= REFETCHES && self.retries.copies() == 0
     }
 
     /// Why this standby would wait forever. A removed segment never comes back, so an outdated report only makes it wait longer.
@@ -324,7 +324,7 @@ impl Core {
                 .then(|| format!("it needs WAL from {has}, but the oldest WAL on {holder} is at {oldest}"));
         }
         let own = self.postmaster.timeline(observed)?;
-        (has_tried_all && Some(own) < observed.state.timeline() && self.retries.copies == 0).then(|| {
+        (has_tried_all && Some(own) < observed.state.timeline() && self.retries.copies() == 0).then(|| {
             format!("neither the primary nor the archive delivers the WAL of timeline {own} after {has}")
         })
     }

@@ -218,7 +218,7 @@ impl Core {
         let is_used = self.operations.auxiliary.is_some() || operations.any(uses_target);
         let is_ready = observed.has_postgres()
             && self.caught_up
-            && !self.is_leaving()
+            && !self.shutdown.is_stopping()
             && self.data.data != Data::Unknown;
         if is_used || !is_ready || observed.now < self.target.due {
             return None;

@@ -18,6 +18,7 @@ use crate::node::ledger::DataOperation;
 use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetObservation, TargetOutcome};
 use matriarch_testing::recorded;
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

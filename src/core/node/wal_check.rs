@@ -186,7 +186,7 @@ impl Core {
                 .error(format!("this data directory has diverged: {DIVERGED}"));
         }
         if self.copy.is_diverged {
-            self.replication.promise = None;
+            self.replication.void_promise();
         }
     }
 
@@ -205,7 +205,7 @@ impl Core {
                  snapshot was restored or the disk is damaged"
             ));
             self.data.data = Data::Broken(why);
-            self.replication.promise = None;
+            self.replication.void_promise();
         }
     }
 
@@ -265,7 +265,7 @@ impl Core {
         match self.data.data {
             Data::Unknown => self.data.unavailable.is_none(),
             Data::Present { end: None, .. } => {
-                self.process(observed) == Process::Down && self.retries.unreadable == 0
+                self.process(observed) == Process::Down && self.retries.failed_reads() == 0
             }
             _ => false,
         }
