@@ -12,6 +12,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use matriarch_core::procedure::status::{ProcedureStatus, RunState};
 use matriarch_core::procedure::upgrade::differences::is_accepted;
+use matriarch_core::procedure::upgrade::responses::{Check, Comparison};
 use matriarch_core::text::one_line;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -296,6 +297,15 @@ fn request(body: &Value) -> ApiRequest<'_> {
 /// Sentences, each with the members that say it.
 type Findings = Vec<(String, Vec<String>)>;
 
+fn add_findings(findings: &mut Findings, lines: impl IntoIterator<Item = String>, member: &str) {
+    for line in lines {
+        match findings.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, members)) => members.push(member.to_owned()),
+            None => findings.push((line, vec![member.to_owned()])),
+        }
+    }
+}
+
 /// Prints every node's objections to an upgrade. `accepted` has the operator's consents, if it is about to start.
 async fn check(
     cluster: &Cluster,
@@ -313,31 +323,21 @@ async fn check(
             let _spinner = console.spinner(&format!("checking {}", member.name));
             cluster.send(&member, &request(&body)).await
         };
-        let found: Value = match response {
+        let found = match response {
             Ok(reply) if reply.status == 200 => serde_json::from_str(&reply.text)
-                .unwrap_or_else(|error| json!({"blocks": [format!("invalid response: {error}")]})),
-            Ok(reply) => json!({"blocks": [reply.text]}),
-            Err(error) => json!({"blocks": [format!("member is unreachable: {error}")]}),
+                .unwrap_or_else(|error| Check::blocked(format!("invalid response: {error}"))),
+            Ok(reply) => Check::blocked(reply.text),
+            Err(error) => Check::blocked(format!("member is unreachable: {error}")),
         };
-        seconds = seconds.max(found.get("seconds").and_then(Value::as_u64));
-        for (list, key) in [
-            (&mut blocks, "blocks"),
-            (&mut consents, "consents"),
-            (&mut notes, "notes"),
-        ] {
-            for item in array(&found, key) {
-                let text = |key| item.get(key).and_then(Value::as_str);
-                names.extend(text("name").map(str::to_owned));
-                let named = text("name")
-                    .zip(text("text"))
-                    .map(|(name, text)| format!("[{name}] {text}"));
-                let line = named.as_deref().or(item.as_str()).unwrap_or_default();
-                match list.iter_mut().find(|(known, _)| known == line) {
-                    Some((_, members)) => members.push(member.name.clone()),
-                    None => list.push((line.to_owned(), vec![member.name.clone()])),
-                }
-            }
-        }
+        seconds = seconds.max(found.seconds);
+        let named = found
+            .consents
+            .iter()
+            .map(|it| format!("[{}] {}", it.name, it.text));
+        add_findings(&mut consents, named, &member.name);
+        add_findings(&mut blocks, found.blocks, &member.name);
+        add_findings(&mut notes, found.notes, &member.name);
+        names.extend(found.consents.into_iter().map(|it| it.name));
     }
     for (word, list) in [("note", &notes), ("consent", &consents), ("error", &blocks)] {
         for (line, members) in list {
@@ -385,18 +385,20 @@ async fn compare(
         cluster.send(&primary, &request(&body)).await
     };
     let reply = reply.map_err(|error| CliError::Refused(error.to_string()))?;
-    let found: Value = serde_json::from_str(&reply.text).unwrap_or_default();
-    if reply.status != 200 || found.get("differ").is_none() {
+    let (
+        200,
+        Ok(Comparison {
+            tables,
+            differ,
+            names,
+        }),
+    ) = (reply.status, serde_json::from_str(&reply.text))
+    else {
         console.say(&format!("Failed: {}", one_line(&reply.text)))?;
         return Ok(false);
-    }
-    let differ: Vec<String> = array(&found, "differ")
-        .iter()
-        .filter_map(Value::as_str)
-        .map(one_line)
-        .collect();
+    };
+    let differ = Vec::from_iter(differ.iter().map(|line| one_line(line)));
     if differ.is_empty() {
-        let tables = found.get("tables").map(ToString::to_string).unwrap_or_default();
         console.say(&format!(
             "All {tables} tables have the same rows in both versions."
         ))?;
@@ -406,11 +408,5 @@ async fn compare(
         "Tables that differ or could not be compared:\n {}",
         differ.join("\n ")
     ))?;
-    let names = Vec::from_iter(
-        array(&found, "names")
-            .iter()
-            .filter_map(Value::as_str)
-            .map(str::to_owned),
-    );
     Ok(!names.is_empty() && names.iter().all(|name| is_accepted(name, accepted, names.iter())))
 }

@@ -22,6 +22,7 @@
 
 pub mod differences;
 pub mod duty;
+pub mod responses;
 
 use super::overlap::{Activity, admit};
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, refuse_in_pause, standbys, take};

@@ -15,6 +15,7 @@ use crate::node::disk;
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::procedure::upgrade::check_versions;
+use matriarch_core::procedure::upgrade::responses::{Check, Consent};
 use matriarch_postgres::{
     ChangedCollation, DataDirs, Obstacles, OperatorFiles, Postgres, Purpose, Session, Trial, UpgradeData,
     tablespaces,
@@ -29,7 +30,7 @@ const BYTES_PER_MS: u64 = 32 << 10;
 /// What an upgrade in place takes whatever the databases hold, ms.
 const IN_PLACE_MS: u64 = 4_000;
 
-/// Returns the obstacles, as a JSON document with the lists `blocks`, `consents` and `notes`, and in place the `seconds` without a primary.
+/// Responds with a [`Check`].
 pub(super) async fn check(
     ops: &PostgresOps,
     settings: &Arc<Settings>,
@@ -106,18 +107,17 @@ pub(super) async fn check(
             )),
         }
     }
-    let consents = Vec::from_iter(
-        found
-            .consents
-            .iter()
-            .map(|(name, text)| json!({"name": name, "text": text})),
-    );
-    let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
-    Ok(RequestResult::json(
-        ResultCode::Done,
-        json!({"blocks": found.blocks, "consents": consents, "notes": found.notes, "seconds": seconds})
-            .to_string(),
-    ))
+    let consent = |(name, text): (&str, String)| Consent {
+        name: name.to_owned(),
+        text,
+    };
+    let check = Check {
+        blocks: found.blocks,
+        consents: found.consents.into_iter().map(consent).collect(),
+        notes: found.notes,
+        seconds: in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000)),
+    };
+    Ok(RequestResult::json(ResultCode::Done, json!(check).to_string()))
 }
 
 impl Target {

@@ -10,6 +10,7 @@ use matriarch_core::cluster::{Failure, RequestResult, ResultCode, transient};
 use matriarch_core::procedure::upgrade::differences::{
     Differences, Finding, Findings, describe, is_accepted,
 };
+use matriarch_core::procedure::upgrade::responses::Comparison;
 use serde_json::json;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -160,7 +161,12 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<RequestResult, Failure>
     update(ops, |known| known.compared(&before.tables, found))?;
     Ok(RequestResult::json(
         ResultCode::Done,
-        json!({"tables": tables, "differ": differ, "names": names}).to_string(),
+        json!(Comparison {
+            tables,
+            differ,
+            names
+        })
+        .to_string(),
     ))
 }
 
