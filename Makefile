@@ -113,13 +113,14 @@ lint:
 
 ## Measure the write pauses of switchovers and failovers, idle and under load with 2 GB of data (16 GB of memory and of disk). SCALE=0
 ## omits the load; TRIALS=20 runs more trials; MODE=off uses asynchronous replication.
-## PEERS=1 instead compares with Patroni, etcd and HAProxy, and downloads their packages.
+## PEERS=1 instead compares with Patroni, etcd and HAProxy, and downloads their packages. As root, it then measures the slowest client.
 TRIALS ?= 5
 MODE ?= quorum
 SCALE ?= 137
 bench: harness
 	$(if $(PEERS),@.ci/prepare chaos)
 	$(HARNESS)/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
+	@if [ "$$(id -u)" -eq 0 ]; then $(MAKE) bench-slowest; else echo 'Measuring the slowest client requires root.'; fi
 
 ## Run all measurements of docs/benchmarks.md, and write the results to target/bench (100 minutes). Requires root.
 ## ONLY="pauses idle" selects benchmarks.

@@ -6,7 +6,7 @@ use super::system::{System, until};
 use crate::spread;
 use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
-use matriarch_chaos::applications::{self, Applications};
+use matriarch_chaos::applications::{self, Applications, Experience};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::chaos::availability::await_proven;
 use matriarch_chaos::chaos::network;
@@ -29,10 +29,13 @@ enum Event {
     Postmaster,
     Stop,
     PowerLoss,
+    Partition,
 }
 
-/// Each row: its name, the event, and whether it strikes the primary and the holder of the address.
-const ROWS: [(&str, Event, bool, bool); 7] = [
+/// Its name, the event, and whether that strikes the primary and the holder of the address.
+type Row = (&'static str, Event, bool, bool);
+
+const ROWS: [Row; 8] = [
     ("switchover", Event::Switchover, true, false),
     ("postmaster killed", Event::Postmaster, true, false),
     ("planned stop of the holder", Event::Stop, false, true),
@@ -50,80 +53,87 @@ const ROWS: [(&str, Event, bool, bool); 7] = [
         true,
         true,
     ),
+    (
+        "partition of a holder that is the primary",
+        Event::Partition,
+        true,
+        true,
+    ),
 ];
 
 /// Measures the rows whose name contains `only`, and returns the table.
 pub(crate) fn measure(trials: usize, only: &str, has_peer: bool) -> Result<String, Error> {
-    let ours = column(None, trials, only)?;
-    let theirs = has_peer
-        .then(|| column(Some(&patroni::fetch()?), trials, only))
-        .transpose()?;
+    let programs = has_peer.then(patroni::fetch).transpose()?;
     let mut text = format!(
         "`make bench-slowest` ({trials} trials): pause of the slowest client beyond its own statement, s, median (min-max); most errors of \
          one session, and of one client that connects for each statement\n\n\
          | event | Matriarch | Patroni + etcd + HAProxy + keepalived, minimum settings |\n|---|---|---|\n"
     );
-    for (row, (name, ..)) in ROWS.iter().filter(|row| row.0.contains(only)).enumerate() {
-        text += &format!(
-            "| {name} | {} | {} |\n",
-            ours[row],
-            theirs.as_ref().map_or("", |cells| &cells[row])
+    for row in ROWS.into_iter().filter(|row| row.0.contains(only)) {
+        let theirs = programs
+            .as_ref()
+            .map(|programs| cell(Some(programs), row, trials))
+            .transpose()?;
+        let line = format!(
+            "| {} | {} | {} |\n",
+            row.0,
+            cell(None, row, trials)?,
+            theirs.unwrap_or_default()
         );
+        eprint!("{line}");
+        text += &line;
     }
     Ok(text)
 }
 
-fn column(programs: Option<&Programs>, trials: usize, only: &str) -> Result<Vec<String>, Error> {
-    super::in_testbed(Profile::Bare, Tool::Nft, async |testbed| {
-        cells(testbed, programs, trials, only).await
-    })
+/// Each trial has a new cluster, so that it does not depend on the recovery from the last one.
+fn cell(programs: Option<&Programs>, row: Row, trials: usize) -> Result<String, Error> {
+    let (mut pauses, mut hanging, mut errors) = (Vec::new(), 0, [0, 0]);
+    for _ in 0..trials {
+        let (all, has_hung) = super::in_testbed(Profile::Bare, Tool::Nft, async |testbed| {
+            trial(testbed, programs, row).await
+        })?;
+        for one in &all {
+            eprintln!(
+                "{}: {} {}: {:.2} s {:?}",
+                row.0,
+                one.driver,
+                one.kind,
+                one.pause_s,
+                one.errors.first()
+            );
+            let most = &mut errors[usize::from(one.kind == "visitor")];
+            *most = one.errors.len().max(*most);
+        }
+        hanging += usize::from(has_hung);
+        pauses.push(all.iter().map(|one| one.pause_s).fold(0.0, f64::max));
+    }
+    let pause = match hanging {
+        0 => spread(&pauses),
+        count => format!("hangs in {count} of {trials}"),
+    };
+    Ok(format!("{pause}; {} and {} errors", errors[0], errors[1]))
 }
 
-async fn cells(
+/// Returns what the clients have noticed, and whether one hangs.
+async fn trial(
     testbed: &mut Testbed,
     programs: Option<&Programs>,
-    trials: usize,
-    only: &str,
-) -> Result<Vec<String>, Error> {
+    (_, event, of_primary, of_holder): Row,
+) -> Result<(Vec<Experience>, bool), Error> {
     let mut site = Site::start(testbed, programs).await?;
-    let mut cells = Vec::new();
-    for (name, event, of_primary, of_holder) in ROWS.into_iter().filter(|row| row.0.contains(only)) {
-        let (mut pauses, mut hanging, mut errors) = (Vec::new(), 0, [0, 0]);
-        for _ in 0..trials {
-            let (primary, holder) = site.arrange(of_primary && of_holder).await?;
-            let victim = if of_primary { primary } else { holder };
-            let clients = Applications::start(site.testbed.cluster.dir(), &site.strings)?;
-            // The Java program is compiled first.
-            if !clients.all_commit(LIMIT).await {
-                return Err(format!("the clients cannot commit: {:?}", clients.experiences(0)).into());
-            }
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            let since = boot_ns();
-            site.strike(event, victim).await?;
-            hanging += usize::from(!(clients.all_commit(LIMIT).await && clients.all_commit(LIMIT).await));
-            let all = clients.experiences(since);
-            drop(clients);
-            for one in &all {
-                eprintln!(
-                    "{name}: {} {}: {:.2} s {:?}",
-                    one.driver,
-                    one.kind,
-                    one.pause_s,
-                    one.errors.first()
-                );
-                let most = &mut errors[usize::from(one.kind == "visitor")];
-                *most = one.errors.len().max(*most);
-            }
-            pauses.push(all.iter().map(|one| one.pause_s).fold(0.0, f64::max));
-            site.repair(event, victim)?;
-        }
-        let pause = match hanging {
-            0 => spread(&pauses),
-            count => format!("hangs in {count} of {trials}"),
-        };
-        cells.push(format!("{pause}; {} and {} errors", errors[0], errors[1]));
+    let (primary, holder) = site.arrange(of_primary && of_holder).await?;
+    let clients = Applications::start(site.testbed.cluster.dir(), &site.strings)?;
+    // The Java program is compiled first.
+    if !clients.all_commit(LIMIT).await {
+        return Err(format!("the clients cannot commit: {:?}", clients.experiences(0)).into());
     }
-    Ok(cells)
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let since = boot_ns();
+    site.strike(event, if of_primary { primary } else { holder })
+        .await?;
+    let has_hung = !(clients.all_commit(LIMIT).await && clients.all_commit(LIMIT).await);
+    Ok((clients.experiences(since), has_hung))
 }
 
 /// The testbed's own cluster, or Patroni in its place.
@@ -242,7 +252,7 @@ impl<'a> Site<'a> {
     }
 
     async fn strike(&mut self, event: Event, node: usize) -> Result<(), Error> {
-        if event == Event::PowerLoss {
+        if matches!(event, Event::PowerLoss | Event::Partition) {
             self.testbed.network.isolate("power", node)?;
         }
         if matches!(event, Event::Stop | Event::PowerLoss) {
@@ -260,21 +270,7 @@ impl<'a> Site<'a> {
             }
             (Event::PowerLoss, Some(peer)) => peer.kill(node),
             (Event::PowerLoss, None) => own.kill_all(),
-        }
-        Ok(())
-    }
-
-    fn repair(&mut self, event: Event, node: usize) -> Result<(), Error> {
-        if event == Event::PowerLoss {
-            self.testbed.network.heal("power")?;
-        }
-        match (event, &mut self.peer) {
-            (Event::Switchover | Event::Postmaster, _) => {}
-            (_, None) => self.testbed.cluster.nodes[node].start(),
-            (_, Some(peer)) => {
-                peer.start(node)?;
-                self.start_frontend(node)?;
-            }
+            (Event::Partition, _) => {}
         }
         Ok(())
     }
