@@ -16,6 +16,8 @@ use std::time::Duration;
 const POLL_MS: (u64, u64) = (25, 250);
 /// The beginning of the panic after a wait has expired. CI retries such a failure, so a guarantee must be checked by an assertion.
 pub const TIMED_OUT: &str = "timed out after";
+/// A test that has printed this is not retried, whatever it has waited for.
+pub const TWO_PRIMARIES: &str = "two nodes report being primary";
 /// Time limit for the processes of a cluster to exit when it is dropped.
 const TEARDOWN_S: u64 = 10;
 /// Time limit for a bootstrap or a clone. On a busy disk, these can take a minute instead of three seconds.
@@ -178,7 +180,8 @@ impl TestCluster {
         match poll(deadline_s, probe).await {
             Some(found) => found,
             None => panic!(
-                "{TIMED_OUT} {deadline_s} s waiting for: {what}\n{}",
+                "{TIMED_OUT} {deadline_s} s waiting for: {what}\nthe only primary: {:?}\n{}",
+                self.primary().await.map(|node| &self.nodes[node].name),
                 self.diagnostics().await
             ),
         }
@@ -253,12 +256,16 @@ impl TestCluster {
         self.find(&what, RESPONSE_S, probe).await
     }
 
-    /// The node that reports being primary, if there is exactly one.
+    /// The node that reports being primary, if there is exactly one. Two at once are printed as [`TWO_PRIMARIES`].
     pub async fn primary(&self) -> Option<usize> {
         let mut found = None;
         for (i, node) in self.nodes.iter().enumerate() {
             if node.rest.is_primary().await {
-                if found.is_some() {
+                if let Some(first) = found.map(|first: usize| &self.nodes[first]) {
+                    // Otherwise the role has moved between the two requests.
+                    if first.rest.is_primary().await {
+                        eprintln!("{TWO_PRIMARIES}: {} and {}", first.name, node.name);
+                    }
                     return None;
                 }
                 found = Some(i);

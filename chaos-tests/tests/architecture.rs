@@ -120,6 +120,15 @@ fn no_statement_reads_the_view_that_every_role_can_lock() {
 }
 
 #[test]
+fn an_early_return_is_an_if_statement() {
+    let lines = ["src", "raft/src", "storage/src"]
+        .into_iter()
+        .flat_map(code_lines);
+    let wrong = Vec::from_iter(lines.filter(|(.., line)| line.contains(".then_some(())?")));
+    assert!(wrong.is_empty(), "write `if ... {{ return None; }}`: {wrong:#?}");
+}
+
+#[test]
 fn modules_use_only_lower_layers() {
     check_layers("src/", MAIN_LAYERS);
     check_layers("src/core/", CORE_LAYERS);

@@ -14,8 +14,9 @@ async fn assert_no_promotion(cluster: &TestCluster, standbys: &[usize]) {
     tokio::time::sleep(QUIET).await;
     for standby in standbys {
         let node = &cluster.nodes[*standby];
-        let answer = node.postgres.sql("SELECT pg_is_in_recovery()").await;
-        assert_ne!(answer.as_deref(), Ok("f"), "{} was promoted", node.name);
+        let ask = async || node.postgres.sql("SELECT pg_is_in_recovery()").await.ok();
+        let answer = cluster.find("a response of the standby", WAIT_S, ask).await;
+        assert_eq!(answer, "t", "{} was promoted", node.name);
     }
 }
 
@@ -168,7 +169,14 @@ async fn without_a_majority_no_write_is_accepted() {
         "the primary runs without a lease"
     );
     let stopped = boot_ns();
-    assert_no_promotion(&cluster, &[0, 1, 2]).await;
+    assert_no_promotion(&cluster, &cluster.others(primary)).await;
+    let is_harmless = async || {
+        node.postgres.postmaster_pid().is_none()
+            || node.postgres.sql("SELECT pg_is_in_recovery()").await.as_deref() == Ok("t")
+    };
+    cluster
+        .assert_eventually("the former primary is down or a standby", WAIT_S, is_harmless)
+        .await;
     assert_eq!(clients.writer.acked_since(stopped), 0);
     assert!(!node.rest.is_primary().await);
     assert_ne!(node.try_command("status").await.0, 0);

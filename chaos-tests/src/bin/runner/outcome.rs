@@ -1,6 +1,6 @@
 //! Classifies the result of a test. Only a recognized delay or outage may be retried: any other failure may be a violated guarantee.
 
-use matriarch_chaos::cluster::TIMED_OUT;
+use matriarch_chaos::cluster::{TIMED_OUT, TWO_PRIMARIES};
 
 /// Part of the first line of a panic, of the test or of a daemon whose log it prints.
 pub(crate) const PANIC: &str = " panicked at ";
@@ -45,6 +45,7 @@ impl Outcome {
             Some(0) if has_passed && has_retried => Self::Flaky,
             Some(0) if has_passed && skips(output).next().is_some() => Self::Skipped,
             Some(0) if has_passed => Self::Passed,
+            _ if output.contains(TWO_PRIMARIES) => Self::Failed,
             Some(PANICKED) if output.contains(PANIC) && output.split(PANIC).skip(1).all(is_outage) => {
                 Self::Unavailable
             }
@@ -84,6 +85,17 @@ pub(crate) fn retries(output: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_beside_two_primaries_is_not_retried() {
+        let output = format!("thread 'a' panicked at a.rs:1:1:\n{TIMED_OUT} 9 s waiting for: a primary\n");
+        let outcome = |output: &str| Outcome::of("cluster/a", Some(PANICKED), output);
+        assert_eq!(outcome(&output), Outcome::Unavailable);
+        assert_eq!(
+            outcome(&format!("{TWO_PRIMARIES}: a and b\n{output}")),
+            Outcome::Failed
+        );
+    }
 
     #[test]
     fn a_test_that_passes_after_a_retry_is_flaky_and_keeps_its_skips() {
