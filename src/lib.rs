@@ -80,7 +80,7 @@
 //! | `tcp` | this machine's TCP connections, whichever process owns them | listing and resetting them, raw `segments`, unanswered `handshakes` |
 //! | [`log`], `rest_client`, `certificates` | logging; requests to a node's API; the expiry and reload of certificates | |
 //!
-//! `watch` (channels without locks) is shared with `raft/`, and `testing` supports the unit tests. The modules form layers, which
+//! `watch` (channels without locks) and `resolver` (host names) are shared with `raft/`, and `testing` supports the unit tests. The modules form layers, which
 //! `chaos-tests/tests/architecture.rs` checks. `raft/` (consensus on opaque bytes) and `storage/` (its durable log) know nothing of
 //! PostgreSQL. `chaos-tests/` has the tests on real clusters, the simulator, the fault injector and the benchmarks.
 //!

@@ -9,7 +9,7 @@
 //! reachable node will do, because nodes forward changes to the Raft leader.
 //!
 //! A new command is a file with a `clap::Args` struct that has `execute(self, &Target, &mut Console)`, a variant in
-//! [`Command`] and its arm in `Command::ask`. One that needs no cluster has an arm in `Command::execute` too.
+//! [`Command`] and its arm in `Command::execute`.
 //!
 //! Exit codes: 0 if the command did what was asked; 1 if it failed (`Error: ...` on standard error) or was refused (a
 //! line on standard output); 2 if the arguments are invalid; 3 if the outcome is unknown. Called as `patronictl` (a symbolic link is enough), a

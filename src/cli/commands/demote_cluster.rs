@@ -59,7 +59,7 @@ impl DemoteCluster {
         }
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let change = Change {
-            verb: "demot",
+            words: super::site_switch::DEMOTION,
             role: "standby_leader",
             method: Method::PATCH,
             path: "/config",

@@ -36,7 +36,7 @@ impl PromoteCluster {
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let change = Change {
-            verb: "promot",
+            words: super::site_switch::PROMOTION,
             role: "leader",
             method: Method::POST,
             path: "/promote-cluster",

@@ -10,13 +10,30 @@ use serde_json::Value;
 
 /// A change of what a whole cluster is.
 pub(super) struct Change {
-    /// `demot` or `promot`.
-    pub(super) verb: &'static str,
+    pub(super) words: Words,
     /// Role of the leader afterwards.
     pub(crate) role: &'static str,
     pub(crate) method: Method,
     pub(crate) path: &'static str,
 }
+
+/// How messages name a change.
+pub(super) struct Words {
+    verb: &'static str,
+    noun: &'static str,
+    participle: &'static str,
+}
+
+pub(super) const DEMOTION: Words = Words {
+    verb: "demote",
+    noun: "demotion",
+    participle: "demoted",
+};
+pub(super) const PROMOTION: Words = Words {
+    verb: "promote",
+    noun: "promotion",
+    participle: "promoted",
+};
 
 /// Warns before a demotion if the next primary cluster would not report a gap in the WAL archive.
 pub(super) async fn warn_of_gap(cluster: &mut Cluster, console: &mut Console<'_>) -> Result<(), CliError> {
@@ -37,19 +54,19 @@ impl Change {
         force: bool,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
-        let verb = self.verb;
+        let Words { verb, noun, .. } = self.words;
         let name = cluster.name();
         let leader = cluster
             .leader()
-            .ok_or_else(|| refused!("Cluster has no leader, {verb}ion is not possible"))?;
+            .ok_or_else(|| refused!("Cluster has no leader, {noun} is not possible"))?;
         if leader.role == self.role {
             return Err(refused!("Cluster is already in the required state"));
         }
         console.say("Current cluster topology")?;
         console.print(&cluster.table(Format::default()))?;
-        let question = format!("Are you sure you want to {verb}e {name} cluster?");
+        let question = format!("Are you sure you want to {verb} {name} cluster?");
         if !force && !console.confirm(&question)? {
-            return Err(refused!("Aborted cluster {verb}ion"));
+            return Err(refused!("Aborted cluster {noun}"));
         }
         Ok(())
     }
@@ -70,9 +87,9 @@ impl Change {
         };
         if status.state == RunState::Succeeded {
             console.say(&format!(
-                "{} cluster is successfully {}ed",
+                "{} cluster is successfully {}",
                 local_time(0),
-                self.verb
+                self.words.participle
             ))?;
             if cluster.refresh().await.is_ok() {
                 console.print(&cluster.table(Format::default()))?;
