@@ -2,6 +2,7 @@
 
 use crate::interrupted_copies::freeze_matching;
 use crate::{Clients, FAILOVER_S, RETURN_S};
+use matriarch_chaos::cluster::chown_to_postgres;
 use matriarch_chaos::{Node, Options, TestCluster, Writer, plain, processes, writer};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -109,6 +110,16 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
     // pg_rewind's connection is idle during the recovery. The parameter exists since PostgreSQL 14.
     let timeout = "ALTER ROLE ALL SET idle_session_timeout = 2000";
     let _ = cluster.nodes[new].postgres.sql(timeout).await;
+    let logs = |node: usize| cluster.nodes[node].data_dir().join("log");
+    let own_logs = logs(old);
+    for (node, own) in [(old, "old.log"), (new, "new.log")] {
+        std::fs::create_dir(logs(node)).unwrap();
+        chown_to_postgres(&logs(node));
+        for name in ["both.log", own] {
+            std::fs::write(logs(node).join(name), own).unwrap();
+            chown_to_postgres(&logs(node).join(name));
+        }
+    }
     let logged = cluster.nodes[old].log().len();
     cluster.nodes[old].start();
     recover_slowly(&cluster, old).await;
@@ -125,11 +136,49 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
         "it was copied although a rewind is enough:\n{log}"
     );
     crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
+    let read = |name| std::fs::read_to_string(own_logs.join(name)).unwrap_or_default();
+    assert_eq!(
+        ["old.log", "both.log", "new.log"].map(read),
+        ["old.log", "old.log", ""]
+    );
     assert_eq!(
         cluster.await_converged(RETURN_S).await,
         new,
         "the return moved the primary"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reinit_replaces_a_standby_whose_files_are_damaged() {
+    let mut cluster = TestCluster::start_default().await;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let standby = cluster.others(primary)[0];
+    for file in ["PG_VERSION", "global/pg_control", "global/pg_filenode.map"] {
+        cluster.nodes[standby].kill_all();
+        let path = cluster.nodes[standby].data_dir().join(file);
+        let zeros = vec![0; std::fs::read(&path).unwrap().len()];
+        std::fs::write(&path, &zeros).unwrap();
+        let logged = cluster.nodes[standby].log().len();
+        cluster.nodes[standby].start();
+        let node = &cluster.nodes[standby];
+        let has_noticed = async || {
+            let log = node.log_since(logged);
+            ["is unavailable", "FATAL", COPIED]
+                .iter()
+                .any(|text| log.contains(text))
+        };
+        cluster
+            .until("the damage is noticed", RETURN_S, has_noticed)
+            .await;
+        let (status, text) = node
+            .rest
+            .request("POST", "/reinitialize", r#"{"force": true}"#)
+            .await;
+        assert_eq!(status, 200, "{file}: {text}");
+        let is_replaced = async || std::fs::read(&path).is_ok_and(|bytes| bytes != zeros);
+        cluster.until("the file is replaced", RETURN_S, is_replaced).await;
+        cluster.await_streaming(standby, RETURN_S).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

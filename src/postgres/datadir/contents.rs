@@ -49,10 +49,11 @@ impl PgData {
                 Err(why) => DataDir::NotOurs(why.to_string()),
             });
         }
-        let Some(version) = files::read(&dir.join("PG_VERSION"))? else {
+        let is_number = |text: &String| text.trim().split('.').all(|part| part.parse::<u32>().is_ok());
+        let Some(version) = files::read(&dir.join("PG_VERSION"))?.filter(is_number) else {
             return Ok(
                 if names.iter().any(|name| CLUSTER_DIRS.contains(&name.as_str())) {
-                    DataDir::Incomplete(format!("{shown} has no PG_VERSION"))
+                    DataDir::Incomplete(format!("{shown} has no valid PG_VERSION"))
                 } else {
                     DataDir::NotOurs(format!(
                         "postgresql.data_dir: {shown} contains files that are not a PostgreSQL database \

@@ -1,7 +1,7 @@
 //! Reads the control file of a data directory with pg_controldata.
 
 use crate::run::{Binaries, Program};
-use crate::{Control, PostgresError};
+use crate::{Control, PostgresError, files};
 use matriarch_core::cluster::{Lsn, STANDBY_MINIMUMS, Timeline};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,12 +10,30 @@ use std::time::Duration;
 
 /// Deadline of pg_controldata; it reads one small file.
 const DEADLINE: Duration = Duration::from_secs(10);
+/// The checksum follows the last field, whose position depends on the version. All fit into one sector.
+const CHECKSUM_AT: std::ops::Range<usize> = 200..512;
 
 /// Reads the control file of a data directory; blocking.
 pub(crate) fn read(binaries: &Binaries, dir: &Path) -> Result<Control, PostgresError> {
+    // pg_controldata only warns of a wrong checksum. A running server may be writing the file.
+    let path = dir.join("global/pg_control");
+    if let Some(bytes) = files::read_bytes(&path)?
+        && !has_checksum(&bytes)
+        && files::read_bytes(&path)? == Some(bytes)
+    {
+        return Err(PostgresError::Misconfigured(format!(
+            "{} is damaged. Hint: run `matriarch reinit CLUSTER MEMBER` while another member is primary",
+            path.display()
+        )));
+    }
     let program = Program::new("pg_controldata", DEADLINE).arg("-D").arg(dir);
     let output = binaries.output(program)?;
     parse(&output)
+}
+
+fn has_checksum(bytes: &[u8]) -> bool {
+    let mut splits = CHECKSUM_AT.step_by(4).filter_map(|at| bytes.split_at_checked(at));
+    splits.any(|(fields, rest)| rest.starts_with(&crc32c::crc32c(fields).to_ne_bytes()))
 }
 
 /// Parses the output of pg_controldata in the C locale.

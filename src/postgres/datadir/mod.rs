@@ -6,6 +6,7 @@
 //! | [`contents`], [`control`] | what the node's own holds |
 //! | [`new_data`], [`initdb`], [`base_backup`], [`copy_command`], [`recovery`], [`rewind`] | fill or rewrite it, and sync the result |
 //! | [`node_files`] | the files in it that neither a clone nor a rewind may replace |
+//! | [`own_logs`] | the server's log files in it, across a rewind |
 //! | [`external_dirs`] | its tablespaces and WAL directory |
 //! | [`old_data`], [`restore_dir`] | move it aside for a clone or a restore, and move a restored copy into its place |
 //! | [`exchange`] | exchange it with that of another major version |
@@ -23,6 +24,7 @@ pub(super) mod initdb;
 pub(super) mod new_data;
 pub(super) mod node_files;
 pub(super) mod old_data;
+mod own_logs;
 pub(super) mod recovery;
 pub(super) mod restore_dir;
 pub(super) mod rewind;

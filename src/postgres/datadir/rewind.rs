@@ -1,6 +1,7 @@
 //! Rewinds diverged data to its last common point with another server's, using pg_rewind.
 
 use super::contents::set_standby_signal;
+use super::own_logs::OwnLogs;
 use super::side_dirs::Purpose;
 use crate::datadir::control;
 use crate::run::Program;
@@ -45,7 +46,13 @@ impl Postgres {
             progress,
             restore_command: restore_command.as_deref().unwrap_or_default(),
         };
+        let logs = self
+            .blocking(|postgres| OwnLogs::read(postgres.setup().real_data_dir()))
+            .await;
         rewind.run().await?;
+        if let Err(why) = self.blocking(|postgres| logs?.put_back(postgres.owner())).await {
+            tracing::warn!("could not keep the server's own log files: {why}");
+        }
         self.complete_rewound_wal(restore_command).await?;
         if let Err(why) = self.write_record(from).await {
             tracing::info!(
