@@ -60,7 +60,7 @@
 //! | `hold` | the library that PostgreSQL's sessions load, so that a canceled commit keeps waiting | `postgres::commit_hold` embeds and installs it |
 //! | `core/cluster` | the data that nodes agree on and exchange | the agreed `state`, a `report`, a log entry (`command`) |
 //! | `core/decide` | decision logic | the failover `rules`, an `impaired` primary, the synchronous set (`sync`), the WAL `archive`, margins (`lease`) |
-//! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, a stalled standby (`stall`), a full disk or crashes (`health`), scenarios (`testdata`) |
+//! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, `standby_stall`, `crashes_and_disk`, scenarios (`testdata`) |
 //! | `core/leader` | the state machine of the Raft leader | leases (`reports`), `switchover`, `membership` |
 //! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
 //! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |

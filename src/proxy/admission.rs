@@ -174,7 +174,7 @@ pub(super) async fn run(proxy: Arc<ProxyState>) {
     loop {
         let routes = proxy.routes.latest();
         proxy.access.loaded.retain(&routes.all);
-        let role = proxy.options.latest().asker.clone();
+        let role = proxy.options.latest().own_role.clone();
         let own = Startup {
             user: role
                 .as_ref()

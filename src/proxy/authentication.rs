@@ -255,7 +255,7 @@ impl Authentication<'_> {
             .await?;
         let proof = scram_server.finish(&last, verifier.as_ref())?.map(Box::new);
         match self.connection.server.stream {
-            Stream::Lent => Err(Rejection::Repeat(proof)),
+            Stream::Taken => Err(Rejection::Repeat(proof)),
             _ => Ok(proof),
         }
     }
@@ -263,11 +263,11 @@ impl Authentication<'_> {
     /// Sends a SCRAM request. If the login slot is lost meanwhile, closes the server's connection and keeps waiting for the client.
     async fn ask_client(&mut self, request: &[u8]) -> Result<Vec<u8>, Rejection> {
         self.send_to_client(&encode(b'R', &[request])).await?;
-        if !matches!(self.connection.server.stream, Stream::Lent) {
+        if !matches!(self.connection.server.stream, Stream::Taken) {
             match self.answer(PATIENCE_MS.0).await {
                 Ok(Some(answer)) => return Ok(answer),
                 Ok(None) => return self.request().await.and(Err(ScramError::Malformed.into())),
-                Err(Rejection::Refused(Refusal::Evicted)) => self.connection.server.stream = Stream::Lent,
+                Err(Rejection::Refused(Refusal::Evicted)) => self.connection.server.stream = Stream::Taken,
                 Err(why) => return Err(why),
             }
         }

@@ -445,7 +445,7 @@ impl Client {
             }
             self.stream.send(b"S").await.ok()?;
         }
-        let Stream::Plain(stream) = std::mem::replace(&mut self.stream, Stream::Lent) else {
+        let Stream::Plain(stream) = std::mem::replace(&mut self.stream, Stream::Taken) else {
             return None;
         };
         let inbox = std::mem::take(&mut self.inbox);

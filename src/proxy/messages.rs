@@ -39,7 +39,8 @@ pub struct ProxyOptions {
     /// Whether readers go to the primary if no replica is suitable.
     pub ro_on_primary: bool,
     /// The role that the proxy itself uses to query servers.
-    pub asker: Option<ProxyRole>,
+    #[serde(rename = "asker")]
+    pub own_role: Option<ProxyRole>,
     /// The password file for users whose own log-in does not prove enough to log them in at the next primary.
     pub auth_file: Option<PathBuf>,
     /// The certificate shown to clients; without one, TLS is declined.

@@ -147,7 +147,7 @@ pub(crate) async fn move_session(
         {
             return Ok(outcome);
         }
-        old.stream = Stream::Lent;
+        old.stream = Stream::Taken;
         let turn = async {
             tokio::time::sleep(IDLE_DELAY).await;
             proxy.login_turns.idle_clients.acquire().await.ok()
@@ -353,7 +353,7 @@ impl OldConnection {
     /// Continues the session here.
     fn stay(&mut self, fixed: Option<Fixed>) -> MoveOutcome {
         MoveOutcome::Stay(Box::new(RetainedSession {
-            stream: std::mem::replace(&mut self.stream, Stream::Lent),
+            stream: std::mem::replace(&mut self.stream, Stream::Taken),
             passed: std::mem::take(&mut self.passed),
             fixed,
         }))

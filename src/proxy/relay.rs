@@ -296,7 +296,7 @@ impl Relay {
         let old = OldConnection {
             epoch,
             endpoint: self.server.endpoint.clone(),
-            stream: std::mem::replace(&mut self.server.stream, Stream::Lent),
+            stream: std::mem::replace(&mut self.server.stream, Stream::Taken),
             passed: Vec::new(),
         };
         let moving = moving::move_session(self.proxy.clone(), session, old, demand);

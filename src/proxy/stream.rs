@@ -17,7 +17,7 @@ pub(crate) enum Stream {
     Plain(TcpStream),
     Encrypted(Box<Encrypted>),
     /// The proxy itself is using the connection, or has closed it.
-    Lent,
+    Taken,
 }
 
 /// A TLS connection.
@@ -56,7 +56,7 @@ impl Stream {
         match self {
             Self::Plain(stream) => Some(stream),
             Self::Encrypted(side) => Some(&side.stream.get_ref().0.stream),
-            Self::Lent => None,
+            Self::Taken => None,
         }
     }
 
@@ -85,7 +85,7 @@ impl Stream {
     /// Whether everything written has been handed to the network.
     pub(crate) fn is_flushed(&self) -> bool {
         match self {
-            Self::Plain(_) | Self::Lent => true,
+            Self::Plain(_) | Self::Taken => true,
             Self::Encrypted(side) => !side.has_unflushed,
         }
     }
@@ -123,7 +123,7 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Self::Encrypted(side) => Pin::new(&mut side.stream).poll_read(context, buffer),
-            Self::Lent => Poll::Pending,
+            Self::Taken => Poll::Pending,
         }
     }
 }
@@ -140,7 +140,7 @@ impl AsyncWrite for Stream {
                 }
                 Poll::Ready(Ok(taken))
             }
-            Self::Lent => Poll::Pending,
+            Self::Taken => Poll::Pending,
         }
     }
 
@@ -148,7 +148,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
             Self::Encrypted(side) => side.poll_flush(context),
-            Self::Lent => Poll::Ready(Ok(())),
+            Self::Taken => Poll::Ready(Ok(())),
         }
     }
 
@@ -156,7 +156,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Encrypted(side) => Pin::new(&mut side.stream).poll_shutdown(context),
-            Self::Lent => Poll::Ready(Ok(())),
+            Self::Taken => Poll::Ready(Ok(())),
         }
     }
 }

@@ -96,12 +96,12 @@ impl Connection {
         !self.client.is_closed() && self.expires_at.is_none_or(|at| clock::now() < at)
     }
 
-    async fn open(asker: &ProxyRole, server: &Endpoint, system: Option<u64>) -> Result<Self, Failure> {
+    async fn open(own_role: &ProxyRole, server: &Endpoint, system: Option<u64>) -> Result<Self, Failure> {
         let connecting = async {
             let (client, expires_at) =
-                match connect(asker, server, &asker.database, APPLICATION, system).await {
+                match connect(own_role, server, &own_role.database, APPLICATION, system).await {
                     Err(Failure::NoDatabase) => {
-                        let client = Box::pin(connect(asker, server, DETOUR, APPLICATION, system)).await?;
+                        let client = Box::pin(connect(own_role, server, DETOUR, APPLICATION, system)).await?;
                         (client, Some(clock::now().plus(DETOUR_MS)))
                     }
                     usual => (usual?, None),
@@ -270,10 +270,10 @@ impl SuperuserConnections {
             State::Closed(until) | State::Rejected(until) if clock::now() < *until => return None,
             _ => {}
         }
-        let asker = proxy.options.latest().asker.clone()?;
+        let own_role = proxy.options.latest().own_role.clone()?;
         let system = proxy.routes.latest().system_id;
         let begun = clock::now();
-        *state = match Connection::open(&asker, server, system).await {
+        *state = match Connection::open(&own_role, server, system).await {
             Ok(connection) => State::Open(connection),
             Err(Failure::Refused(_)) => State::Rejected(begun.plus(RETRY_REFUSED_MS)),
             Err(Failure::Network | Failure::NoDatabase) => {
@@ -299,8 +299,8 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
         database: key.1.clone(),
         is_old_primary: true,
     };
-    let asker = options
-        .asker
+    let own_role = options
+        .own_role
         .clone()
         .filter(|_| options.move_sessions != MoveSessions::Never)?;
     let mut expected = lock(&proxy.superuser.expected);
@@ -321,7 +321,7 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
             }
         };
         let connect_next = async {
-            if let Ok(client) = connect(&asker, &key.0, &key.1, APPLICATION, routes.system_id).await {
+            if let Ok(client) = connect(&own_role, &key.0, &key.1, APPLICATION, routes.system_id).await {
                 // This fills the caches of the backend.
                 read_effects(&client).await;
                 lock(&shared.expected).insert(key.clone(), Some(client));
@@ -361,10 +361,10 @@ fn unread_effects() -> Effects {
 
 /// Reads what the objects of a database can leave in a session. `awaits_promotion`: the server may still be a standby.
 async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result<Effects, ScanError> {
-    let asker = proxy
+    let own_role = proxy
         .options
         .latest()
-        .asker
+        .own_role
         .clone()
         .ok_or(ScanError::Unreachable)?;
     let system = proxy.routes.latest().system_id;
@@ -376,7 +376,7 @@ async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result
     let connecting = async {
         match prepared.filter(|client| awaits_promotion && !client.is_closed()) {
             Some(client) => Ok(client),
-            None => connect(&asker, &scan.server, &scan.database, SCAN_APPLICATION, system).await,
+            None => connect(&own_role, &scan.server, &scan.database, SCAN_APPLICATION, system).await,
         }
     };
     let client = match tokio::time::timeout(TIMEOUT, connecting).await {
@@ -518,7 +518,7 @@ impl Recovery {
 }
 
 async fn connect(
-    asker: &ProxyRole,
+    own_role: &ProxyRole,
     server: &Endpoint,
     database: &str,
     application: &str,
@@ -526,7 +526,7 @@ async fn connect(
 ) -> Result<Client, Failure> {
     let mut config = Config::new();
     config
-        .user(&asker.username)
+        .user(&own_role.username)
         .dbname(database)
         .application_name(application)
         .options(format!(
@@ -534,10 +534,10 @@ async fn connect(
             Rights::Superuser.options(None),
             TIMEOUT.as_millis()
         ));
-    if let Some(password) = &asker.password {
+    if let Some(password) = &own_role.password {
         config.password(password);
     }
-    let client = connect_tcp(asker, config, server).await?;
+    let client = connect_tcp(own_role, config, server).await?;
     let found: i64 = client.query_one(SYSTEM_IDENTIFIER, &[]).await?.try_get(0)?;
     // Another server at that address could claim anything.
     if system.is_some_and(|system| system != found.cast_unsigned()) {
@@ -549,15 +549,15 @@ async fn connect(
     Ok(client)
 }
 
-async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -> Result<Client, Failure> {
-    let sslmode = asker.sslmode.as_deref().unwrap_or("prefer");
+async fn connect_tcp(own_role: &ProxyRole, mut config: Config, server: &Endpoint) -> Result<Client, Failure> {
+    let sslmode = own_role.sslmode.as_deref().unwrap_or("prefer");
     let verification = match sslmode {
         "verify-ca" => Verification::Signed,
         "verify-full" => Verification::Named,
         _ => Verification::Anybody,
     };
     let is_proven = verification != Verification::Anybody;
-    let tls = client_config(verification, asker.sslrootcert.as_deref(), None).map_err(Failure::refused)?;
+    let tls = client_config(verification, own_role.sslrootcert.as_deref(), None).map_err(Failure::refused)?;
     let mut tls = MakeRustlsConnect::new(tls);
     // Whether to use TLS, for each attempt.
     let attempts: &[bool] = match sslmode {

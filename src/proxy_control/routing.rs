@@ -79,7 +79,7 @@ pub(super) fn options(
         allow_superusers: section.allow_superusers,
         allow_replication: section.allow_replication,
         ro_on_primary: section.ro_on_primary,
-        asker: postgres.map(|postgres| proxy_role(section, postgres)),
+        own_role: postgres.map(|postgres| proxy_role(section, postgres)),
         auth_file: section.auth_file.clone(),
         certificate: own.or(servers),
         sslmode: section.sslmode.clone(),

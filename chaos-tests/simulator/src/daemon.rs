@@ -75,7 +75,7 @@ fn trace_duty(world: &mut World, n: usize) {
     let duty = format!("{:?}", daemon.core.duty());
     if daemon.last_duty != duty {
         daemon.last_duty.clone_from(&duty);
-        world.log(|| format!("{n}: owes {duty}"));
+        world.log(|| format!("{n}: duty {duty}"));
     }
 }
 

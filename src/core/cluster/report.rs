@@ -219,7 +219,8 @@ pub struct PostgresReport {
     /// OID and location of each tablespace outside the data directory; a base backup needs them.
     pub tablespaces: Vec<(u32, String)>,
     /// Age of these values when they were reported, milliseconds; grows while the server does not answer.
-    pub said_ms: u64,
+    #[serde(rename = "said_ms")]
+    pub probe_age_ms: u64,
     /// Stopped: where crash recovery would begin; 0/0 while a slow read has not found that out.
     pub redo: Option<Lsn>,
     /// End of the last whole record on disk, if it was read and nothing was received or written since.

@@ -225,7 +225,7 @@ impl Scenario {
                 assert_eq!(names(words), [rule]);
                 super::random::apply_act(self, rule, act);
             }
-            "hear" => {
+            "receive" => {
                 for name in names(words) {
                     self.heard.get_mut(&MemberName::from(name)).unwrap().at = self.now;
                 }

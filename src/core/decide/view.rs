@@ -32,7 +32,7 @@ impl ReceivedReport {
             .report
             .postgres
             .as_ref()
-            .map_or(0, |postgres| postgres.said_ms);
+            .map_or(0, |postgres| postgres.probe_age_ms);
         Moment(self.at.0.saturating_sub(sample_age_ms))
     }
 }

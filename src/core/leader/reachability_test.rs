@@ -22,7 +22,7 @@ fn a_primary_is_unreachable_from_a_late_report_until_its_lease_expires() {
     assert_eq!(observed(&scenario), Some(silent_holder(false)));
     scenario.apply_line("time: +1");
     assert_eq!(observed(&scenario), Some(silent_holder(true)));
-    scenario.apply_line("hear: a");
+    scenario.apply_line("receive: a");
     assert_eq!(observed(&scenario), None);
     scenario.apply_line("time: +3000");
     assert_eq!(

@@ -184,7 +184,7 @@ impl Inner {
             return;
         };
         // A stall of the primary counts against its standbys only as one late report.
-        let sampled_at = Moment(now.0.saturating_sub(present.said_ms));
+        let sampled_at = Moment(now.0.saturating_sub(present.probe_age_ms));
         let silent_ms = sampled_at
             .since(before_at)
             .saturating_sub(2 * settings.report_interval_ms);

@@ -1,6 +1,6 @@
 //! The events that a node's core handles, and the actions that it has its driver carry out.
 
-use super::health::{DiskCheck, DiskUse};
+use super::crashes_and_disk::{DiskCheck, DiskUse};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
 use super::self_tests::{Check, CheckResult};

@@ -37,7 +37,7 @@ impl Core {
             _ => {}
         }
         if operation.configures() {
-            self.read_back.written(observed.now);
+            self.settings_check.written(observed.now);
         }
         match done {
             OperationResult::Inspected(found, founding) => {
@@ -211,7 +211,7 @@ impl Core {
         }
         if matches!(operation, Operation::Resume { .. }) {
             self.record(|ledger| ledger.is_adopted = false);
-            self.read_back.taken_over();
+            self.settings_check.taken_over();
             self.actions.info(format!(
                 "primary (epoch {epoch}): continuing after a restart of the daemon"
             ));

@@ -130,7 +130,7 @@ fn reported_position(aged: &AgedReport) -> Option<(Lsn, u64)> {
         PostgresState::Stopped | PostgresState::Crashed => Lsn::default(),
         _ => return None,
     };
-    Some((reached, aged.age_ms.saturating_add(postgres.said_ms)))
+    Some((reached, aged.age_ms.saturating_add(postgres.probe_age_ms)))
 }
 
 /// The primary's warning about a suspect name.

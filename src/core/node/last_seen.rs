@@ -90,7 +90,7 @@ impl Core {
         {
             return;
         }
-        let is_verified = self.role.is_verified_primary() && !self.read_back.awaits_record(observed);
+        let is_verified = self.role.is_verified_primary() && !self.settings_check.awaits_record(observed);
         let own = self.postmaster.timeline(observed).max(self.data.timeline);
         let Recorder {
             seen,

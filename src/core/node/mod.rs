@@ -4,7 +4,7 @@
 //!   Event + Observation --> Core::step --> Vec<Action>
 //!
 //!   handle_event  the event changes what is remembered
-//!   observe       so does the observation: server, postmaster, read_back, health, primary
+//!   observe       so does the observation: server, postmaster, settings, disk, primary
 //!   decide_duty   the duty, from the agreed state and this node's own situation (`duty_rules.rs`)
 //!   next_steps    the operations to begin towards it (pure)
 //!   begin         ledger, then the guard's deadline, then PostgreSQL
@@ -32,6 +32,7 @@ mod action;
 pub mod answer;
 mod begin;
 mod callbacks;
+mod crashes_and_disk;
 mod data;
 mod duty;
 mod duty_rules;
@@ -39,7 +40,6 @@ mod failsafe;
 mod finish;
 mod fork_proof;
 mod guard_pulse;
-mod health;
 mod impostors;
 mod last_seen;
 pub mod lease;
@@ -54,7 +54,6 @@ mod pgbouncer;
 mod postmaster;
 mod preparation;
 mod primary;
-mod read_back;
 mod rebuild;
 mod reinit;
 mod replay_rate;
@@ -67,10 +66,11 @@ mod retries;
 mod role;
 mod self_tests;
 mod server;
+mod settings_check;
 mod shutdown;
 mod slot_copies;
 mod slots;
-mod stall;
+mod standby_stall;
 mod status_messages;
 mod target;
 #[cfg(test)]
@@ -80,8 +80,8 @@ mod wal_check;
 
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
+pub use crashes_and_disk::{DiskCheck, DiskUse};
 pub use fork_proof::ForkProof;
-pub use health::{DiskCheck, DiskUse};
 pub use last_seen::LastSeen;
 pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
@@ -102,15 +102,14 @@ use crate::decide::duty::{Duty, Process};
 use crate::guard::Exit;
 use crate::postgres::ServerStatus;
 use callbacks::{Callback, Callbacks};
+use crashes_and_disk::Health;
 use data::{DataCopy, DataDirStatus};
 use failsafe::FailsafePromise;
 use guard_pulse::GuardPulse;
-use health::Health;
 use ledger::LedgerRecord;
 use operation::RunningOperations;
 use postmaster::Postmaster;
 use primary::PrimaryWatch;
-use read_back::{Expected, Finding, ReadBack};
 use reinit::ReinitRequest;
 use replication::Replication;
 use requests::Requests;
@@ -118,9 +117,10 @@ use retries::Retries;
 use role::LocalRole;
 use self_tests::SelfTester;
 use server::{PostmasterEnd, Server};
+use settings_check::{Expected, Finding, SettingsCheck};
 use shutdown::Shutdown;
 use slots::SlotKeeper;
-use stall::Stall;
+use standby_stall::Stall;
 use status_messages::Lines;
 use tracing::Level;
 
@@ -155,7 +155,7 @@ pub struct Core {
     replay_rate: replay_rate::ReplayRate,
     wal: wal_check::WalWatch,
     replication: Replication,
-    read_back: ReadBack,
+    settings_check: SettingsCheck,
     slots: SlotKeeper,
     health: Health,
     tests: SelfTester,
@@ -241,7 +241,7 @@ impl Core {
             replay_rate: replay_rate::ReplayRate::default(),
             wal: wal_check::WalWatch::new(ledger.system_id),
             replication: Replication::default(),
-            read_back: ReadBack::default(),
+            settings_check: SettingsCheck::default(),
             slots: SlotKeeper::default(),
             health: Health::default(),
             tests: SelfTester::new(observed.now),
@@ -531,9 +531,9 @@ impl Core {
 
     /// Compares the newest probe with the written and the agreed settings.
     fn compare_settings(&mut self, observed: &Observation) {
-        self.read_back.update(observed);
+        self.settings_check.update(observed);
         let writes = self.operations.main().is_some_and(Operation::configures);
-        let Some(probe) = self.read_back.probe(observed).filter(|_| !writes) else {
+        let Some(probe) = self.settings_check.probe(observed).filter(|_| !writes) else {
             return;
         };
         let promise = self.replication.promise().map(|promise| promise.epoch);
@@ -543,7 +543,7 @@ impl Core {
             has_promised: promise.is_some() && promise == observed.state.primacy.fencing(),
             config: self.replication.loaded(),
         };
-        for finding in self.read_back.compare(observed, &probe, expected) {
+        for finding in self.settings_check.compare(observed, &probe, expected) {
             match finding {
                 Finding::Unreplicated(why) => {
                     self.actions.warn(format!(

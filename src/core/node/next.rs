@@ -419,7 +419,7 @@ impl Core {
                 .into_iter()
                 .collect();
         }
-        if self.read_back.awaits_record(observed) {
+        if self.settings_check.awaits_record(observed) {
             return Vec::new();
         }
         let wanted = self.configuration(observed, None);
@@ -621,7 +621,7 @@ impl Core {
 
     /// Arms a standby in the background, so that its promotion need not.
     fn arm_standby(&self, observed: &Observation) -> Option<Operation> {
-        let probe = self.read_back.probe(observed)?;
+        let probe = self.settings_check.probe(observed)?;
         let is_due = !self.postmaster.is_armed
             && !probe.in_force.names.is_empty()
             && self.replication.written().is_some_and(|it| !it.is_nameless())

@@ -2,7 +2,7 @@
 
 use super::data::DataDirStatus;
 use super::observation::Observation;
-use super::stall::{DOUBT_MS, Stall};
+use super::standby_stall::{DOUBT_MS, Stall};
 use crate::cluster::{Epoch, Lineage, Promotion, Timeline, WalEnd};
 use crate::decide::duty::Data;
 

@@ -71,7 +71,7 @@ impl Core {
             .why_unpromotable(observed)
             .or_else(|| self.why_without_data(observed));
         let offer = self.offer(observed);
-        let impostors = self.read_back.impostors();
+        let impostors = self.settings_check.impostors();
         let own = (self
             .slots
             .problems()
@@ -101,7 +101,7 @@ impl Core {
             scheduled_restart: self.requests.scheduled(),
             synced: self.replication.synced(),
             primary_node: self.primary.reachability,
-            alone: self.read_back.alone(),
+            alone: self.settings_check.alone(),
             rearmed: self.rearmed(observed),
             info: info(config, observed.group.id, &self.ledger),
             run: self.run,
@@ -360,7 +360,7 @@ impl Core {
             return problem
                 .map(|why| self.with_start_error(observed, why))
                 .or_else(message)
-                .or_else(|| self.read_back.lasting().cloned())
+                .or_else(|| self.settings_check.lasting().cloned())
                 .or_else(|| locked_out(observed));
         };
         let what = match operation {
@@ -424,7 +424,7 @@ impl Core {
         let Some(probe) = observed.probe().filter(|_| pid.is_some()) else {
             return report;
         };
-        report.said_ms = observed.now.since(observed.probed.at);
+        report.probe_age_ms = observed.now.since(observed.probed.at);
         report.server_version = probe.server_version;
         report.postmaster_start_time = Some(probe.start_time.clone());
         report.pending_restart.clone_from(&probe.pending_restart);
@@ -443,7 +443,7 @@ impl Core {
         let loaded = self.replication.loaded();
         report.is_reloading = loaded.is_none_or(|loaded| loaded.settings != observed.settings)
             || self.operations.main().is_some_and(Operation::configures)
-            || self.read_back.probe(observed).is_none();
+            || self.settings_check.probe(observed).is_none();
         report.timeline = probe
             .timeline
             .max(self.postmaster.timeline(observed))

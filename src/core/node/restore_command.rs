@@ -3,7 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use super::stall::{ARCHIVE_MS, REMOVED_MS};
+use super::standby_stall::{ARCHIVE_MS, REMOVED_MS};
 use crate::postgres::RestoreGate;
 
 impl Core {

@@ -4,7 +4,7 @@
 //! needs no timeout and blocks only one thread.
 
 use super::observation::Observation;
-use super::stall::Stall;
+use super::standby_stall::Stall;
 use super::{Action, Actions};
 use crate::cluster::{
     Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,

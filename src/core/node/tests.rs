@@ -193,10 +193,10 @@ impl Fixture {
                 }
             }
         }
-        writeln!(text, "owes {:?}", self.core.duty).unwrap();
+        writeln!(text, "duty {:?}", self.core.duty).unwrap();
         let claim = &self.core.published.report.epoch_claim;
         if *claim != before.epoch_claim {
-            writeln!(text, "says {claim:?}").unwrap();
+            writeln!(text, "claims {claim:?}").unwrap();
             let postgres = self.core.published.report.postgres.as_ref();
             if let (EpochClaim::Ended { end: None, .. }, Some(redo)) =
                 (claim, postgres.and_then(|postgres| postgres.redo))
@@ -239,7 +239,7 @@ impl Fixture {
     /// Takes a step every 200 ms for so many seconds while all members report, and returns what changes, with its time.
     fn run(&mut self, seconds: u64) -> String {
         let mut text = String::new();
-        let mut duty = format!("owes {:?}", self.core.duty);
+        let mut duty = format!("duty {:?}", self.core.duty);
         for step in 1..=5 * seconds {
             self.cluster.now = self.cluster.now.plus(200);
             self.cluster
@@ -247,7 +247,7 @@ impl Fixture {
                 .values_mut()
                 .for_each(|heard| heard.at = self.cluster.now);
             for line in self.step(Event::Observe).lines() {
-                let is_new = if line.starts_with("owes ") {
+                let is_new = if line.starts_with("duty ") {
                     std::mem::replace(&mut duty, line.to_owned()) != line
                 } else {
                     !text.contains(line)

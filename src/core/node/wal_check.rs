@@ -5,7 +5,7 @@ use super::Core;
 use super::action::Action;
 use super::observation::Observation;
 use super::operation::{Kind, Operation, Stop};
-use super::stall::STUCK_MS;
+use super::standby_stall::STUCK_MS;
 use crate::cluster::{Fork, Lineage, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::view;
@@ -73,7 +73,7 @@ impl WalWatch {
             let postgres = primary.report.postgres.as_ref()?;
             let last = primary.report.sent_at;
             let counts = view::runs_as_primary(&primary.report, epoch) && observed.state.is_confirmed();
-            if !counts || postgres.said_ms > SAMPLE_MS || postgres.location? >= own {
+            if !counts || postgres.probe_age_ms > SAMPLE_MS || postgres.location? >= own {
                 return None;
             }
             let before = before.filter(|before| before.own == own && before.last <= last);

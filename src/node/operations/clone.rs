@@ -156,7 +156,7 @@ async fn base_backup(
             }
             tracing::warn!("not enough disk space for a second copy; removing the old data in {aside} first");
             let old_data = ops.postgres.old_data();
-            blocking(move || old_data.hollow()).await?;
+            blocking(move || old_data.remove_contents()).await?;
             new_data.base_backup(at, &from.spaces, progress.clone()).await?;
         }
         (copied, _) => copied?,

@@ -63,7 +63,7 @@ impl OldData {
 
     /// Frees the disk space of old data before a copy exists. Keeps the links to its external directories and the marker
     /// that names its cluster.
-    pub fn hollow(&self) -> Result<(), PostgresError> {
+    pub fn remove_contents(&self) -> Result<(), PostgresError> {
         for (_, moved) in self.numbered(Purpose::Moved)? {
             moved.remove_parts()?;
             for name in files::names(moved.path())?.unwrap_or_default() {

@@ -386,7 +386,7 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
         }
     }
     // Where there is no room for both, the old data goes first; the new one goes to the same places all the same.
-    standby.postgres.old_data().hollow().unwrap();
+    standby.postgres.old_data().remove_contents().unwrap();
     assert!(!aside.join("base").exists());
     standby.copy(&primary).await.unwrap();
     node_files.restore().unwrap();

@@ -44,7 +44,7 @@ enum UnreplicatedCause {
 
 /// Result of the comparison.
 #[derive(Debug, Default)]
-pub(super) struct ReadBack {
+pub(super) struct SettingsCheck {
     /// When PostgreSQL's settings were last written: an older probe does not reflect them.
     written_at: Moment,
     /// The agreed quorums, and since when.
@@ -84,7 +84,7 @@ pub(super) enum Finding {
     NeedsOperator(String),
 }
 
-impl ReadBack {
+impl SettingsCheck {
     /// Records that PostgreSQL's settings were written just now.
     pub(super) fn written(&mut self, now: Moment) {
         self.written_at = now;
