@@ -325,6 +325,7 @@ impl Handshake {
             fixed: None,
             began: clock::now(),
             is_leaving: false,
+            is_suspect: false,
         };
         relay.begin(connection.answer, self.client.inbox).ok()?;
         Some(relay)

@@ -60,6 +60,7 @@ impl ControlLoop {
         tokio::spawn(peers::run(self.proxy.clone()));
         tokio::spawn(commit_proof::run(self.proxy.clone()));
         tokio::spawn(switchover::run(self.proxy.clone()));
+        tokio::spawn(super::lost_address::run(self.proxy.clone()));
         tokio::spawn(super::admission::run(self.proxy.clone()));
         loop {
             tokio::select! {

@@ -89,6 +89,7 @@ mod first_packet;
 mod hba;
 mod listener;
 mod logins;
+mod lost_address;
 pub mod messages;
 mod moving;
 mod peers;

@@ -229,8 +229,14 @@ fn is_of_one(error: &io::Error) -> bool {
 pub(crate) fn prepare(stream: &impl std::os::fd::AsFd) -> io::Result<()> {
     setsockopt(stream, sockopt::TcpNoDelay, &true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &IDLE_S)?;
-    setsockopt(stream, sockopt::TcpKeepInterval, &PROBE_S)?;
     setsockopt(stream, sockopt::TcpKeepCount, &PROBES)?;
+    set_keepalives(stream, false)
+}
+
+/// Sets the intervals of the keepalives. A peer that `is_suspect` is probed every second.
+pub(crate) fn set_keepalives(stream: &impl std::os::fd::AsFd, is_suspect: bool) -> io::Result<()> {
+    let (idle_s, probe_s) = if is_suspect { (1, 1) } else { (IDLE_S, PROBE_S) };
+    setsockopt(stream, sockopt::TcpKeepInterval, &probe_s)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &idle_s)?;
     Ok(())
 }

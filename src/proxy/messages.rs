@@ -62,6 +62,9 @@ pub struct ProxyOptions {
     /// An address that is about to leave this machine. Its sessions are ended between two transactions.
     #[serde(default)]
     pub leaving: Option<std::net::IpAddr>,
+    /// The virtual IP, whichever node has it.
+    #[serde(default)]
+    pub virtual_ip: Option<std::net::IpAddr>,
 }
 
 /// What the proxy needs to evaluate a server's pg_hba.conf, and cannot ask that server.

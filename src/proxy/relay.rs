@@ -41,6 +41,8 @@ const STARTUP_BUFFER: usize = 2 << 10;
 /// After so many retransmissions, which take 13 s on a local network, a server counts as unreachable. The kernel would try for 15 minutes.
 /// `TCP_USER_TIMEOUT` is not used, because it also ends a session whose server does not read while it waits for a lock.
 const LOST_PACKETS: u8 = 6;
+/// The same for a server that is [suspect](ServerConnection::is_suspect); they take 3 s.
+const LOST_PACKETS_OF_SUSPECT: u8 = 4;
 
 /// While its address is leaving, a session is not ended before this age, ms. A client that connects for each query gets its result.
 const NEW_SESSION_MS: u64 = 100;
@@ -92,6 +94,8 @@ pub(crate) struct Relay {
     pub(crate) began: Moment,
     /// Its address is leaving this machine, so it ends as soon as it is idle.
     pub(crate) is_leaving: bool,
+    /// Its server was [suspect](ServerConnection::is_suspect) at the last change of routes.
+    pub(crate) is_suspect: bool,
 }
 
 impl Future for Relay {
@@ -177,6 +181,9 @@ impl Relay {
         if self.has_terminated() && self.server.is_deposed(&self.proxy) {
             return Some(End::Closed);
         }
+        if self.registration.signal.has_lost_address() && self.depends_on_virtual_ip() {
+            return Some(End::Stopping);
+        }
         self.is_leaving = self.proxy.options.latest().leaving.is_some_and(|address| {
             self.client.stream.local_address() == Some(address)
                 && clock::now().since(self.began) >= NEW_SESSION_MS
@@ -196,12 +203,21 @@ impl Relay {
         if self.server.is_promoted(&self.proxy) {
             return Some(End::Promoted);
         }
+        if self.server.is_suspect(&self.proxy) != self.is_suspect {
+            self.is_suspect = !self.is_suspect;
+            self.server.stream.set_keepalives(self.is_suspect);
+        }
         if self.has_pending_request() {
             // No answer would be forwarded, and the client's keepalives reach only this proxy.
             if self.server.epoch.is_some() && self.proxy.routes.latest().is_isolated {
                 return Some(End::Deposed);
             }
-            if self.server.stream.unanswered_packets() >= LOST_PACKETS {
+            let limit = if self.is_suspect {
+                LOST_PACKETS_OF_SUSPECT
+            } else {
+                LOST_PACKETS
+            };
+            if self.server.stream.unanswered_packets() >= limit {
                 return Some(self.end_of_server());
             }
         }
@@ -219,6 +235,13 @@ impl Relay {
             Some(false) if idle && self.to_client.is_empty() => Some(End::Stopping),
             _ => None,
         }
+    }
+
+    /// Whether the client came through the virtual IP, or may be a local pooler that has a transaction open for such a client.
+    fn depends_on_virtual_ip(&self) -> bool {
+        let client = &self.client.stream;
+        client.local_address() == self.proxy.options.latest().virtual_ip
+            || client.is_local() && !self.tracker.is_idle()
     }
 
     /// Whether the client has all responses that have arrived.

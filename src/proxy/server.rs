@@ -48,6 +48,12 @@ impl ServerConnection {
             .is_some_and(|epoch| proxy.routes.latest().epoch > epoch)
     }
 
+    /// Whether this is a reader's connection to a server that gets no new clients, so that its machine may be lost.
+    pub(crate) fn is_suspect(&self, proxy: &ProxyState) -> bool {
+        let routes = proxy.routes.latest();
+        self.epoch.is_none() && !routes.ro.contains(&self.endpoint) && !routes.is_primary(&self.endpoint)
+    }
+
     /// Whether this is a reader's connection to the primary, although `ro_on_primary` is off.
     pub(crate) fn is_promoted(&self, proxy: &ProxyState) -> bool {
         self.epoch.is_none()

@@ -160,6 +160,8 @@ pub(crate) struct SessionSignal {
     pub(crate) waiting: AtomicU8,
     /// A cancel request is about to be sent to the session's server, or has been.
     cancelled: AtomicBool,
+    /// The virtual IP has vanished from this machine.
+    lost_address: AtomicBool,
     /// The session's backend.
     backend: Mutex<Option<Backend>>,
     waker: AtomicWaker,
@@ -186,6 +188,11 @@ impl SessionSignal {
     /// Whether a cancel request was sent since the last call.
     pub(crate) fn was_cancelled(&self) -> bool {
         self.cancelled.swap(false, Ordering::SeqCst)
+    }
+
+    /// Whether the virtual IP has vanished since the last call.
+    pub(crate) fn has_lost_address(&self) -> bool {
+        self.lost_address.swap(false, Ordering::SeqCst)
     }
 
     /// Whether the session was notified since the last call. The next notification wakes this task.
@@ -408,6 +415,14 @@ impl ProxyState {
         for _ in 0..8 {
             self.notify(|_| true);
             tokio::time::sleep(std::time::Duration::from_millis(40)).await;
+        }
+    }
+
+    /// Tells the present sessions that the virtual IP has vanished.
+    pub(crate) fn lose_address(&self) {
+        for signal in lock(&self.signals).values() {
+            signal.lost_address.store(true, Ordering::SeqCst);
+            signal.notify();
         }
     }
 

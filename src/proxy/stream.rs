@@ -70,6 +70,14 @@ impl Stream {
         Some(self.socket()?.local_addr().ok()?.ip().to_canonical())
     }
 
+    /// See [`listener::set_keepalives`](super::listener::set_keepalives).
+    pub(crate) fn set_keepalives(&self, is_suspect: bool) {
+        if let Some(socket) = self.socket() {
+            // It fails only for a socket that has been closed.
+            let _ = super::listener::set_keepalives(socket, is_suspect);
+        }
+    }
+
     /// How many retransmissions or probes in a row the peer has not acknowledged.
     pub(crate) fn unanswered_packets(&self) -> u8 {
         self.socket().map_or(0, |socket| {

@@ -27,6 +27,8 @@ pub(super) struct Local {
     pub(super) owner: Option<u32>,
     /// See [`ProxyOptions::leaving`].
     pub(super) leaving: Option<std::net::IpAddr>,
+    /// See [`ProxyOptions::virtual_ip`].
+    pub(super) virtual_ip: Option<std::net::IpAddr>,
 }
 
 /// Computes the proxy's options from its section of the node file.
@@ -89,6 +91,7 @@ pub(super) fn options(
             .or_else(|| section.sslrootcert.clone()),
         move_sessions: section.move_sessions,
         leaving: local.leaving,
+        virtual_ip: local.virtual_ip,
     }
 }
 

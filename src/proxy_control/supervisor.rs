@@ -235,6 +235,7 @@ impl ProxySupervisor {
             shown: certificates.shown_or_configured(&config, settings, sent.has_seen_tls),
             owner: self.postgres.as_ref().and_then(Postgres::owner_uid),
             leaving: self.leaving.latest_and_update(),
+            virtual_ip: config.vip.as_ref().map(|vip| vip.address),
         };
         let options = routing::options(
             section,

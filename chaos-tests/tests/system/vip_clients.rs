@@ -385,3 +385,90 @@ fn the_sessions_of_a_lost_proxy_release_their_locks_and_those_of_a_silent_daemon
         },
     );
 }
+
+#[test]
+fn the_transactions_of_a_holder_without_a_daemon_release_their_locks() {
+    in_testbed(
+        Options::default(),
+        "a lost daemon",
+        Some(Tool::Nft),
+        async |testbed| {
+            if generated::pgbouncer_binary().is_none() {
+                return matriarch_chaos::skipped!("a lost daemon: {}", generated::NO_PGBOUNCER);
+            }
+            let application = start(testbed, V4, &format!("--pgbouncer --clients {NETWORK}")).await;
+            let holder = application.holder(testbed, |_| true).await;
+            separate_primary_from(testbed, holder).await;
+            let mut sessions = Vec::new();
+            for port in [PROXY_PORT, generated::PGBOUNCER_PORT] {
+                let session = application.session(testbed, port).await;
+                session
+                    .batch_execute("BEGIN; SELECT pg_advisory_xact_lock_shared(1)")
+                    .await
+                    .unwrap();
+                sessions.push(session);
+            }
+            testbed.cluster.nodes[holder].kill_daemon();
+            let is_free = async || testbed.cluster.sql("SELECT pg_try_advisory_xact_lock(1)").await == "t";
+            testbed
+                .cluster
+                .until("the lock is released", WAIT_S, is_free)
+                .await;
+        },
+    );
+}
+
+/// Returns the primary.
+async fn separate_primary_from(testbed: &Testbed, node: usize) -> usize {
+    let cluster = &testbed.cluster;
+    if cluster.await_converged(WAIT_S).await == node {
+        cluster.switch_over(node, cluster.others(node)[0]).await;
+    }
+    cluster.await_converged(WAIT_S).await
+}
+
+#[test]
+fn the_readers_of_a_lost_standby_are_disconnected() {
+    in_testbed(
+        Options::default(),
+        "lost readers",
+        Some(Tool::Nft),
+        async |testbed| {
+            let application = start(testbed, V4, "").await;
+            let holder = application.holder(testbed, |_| true).await;
+            let standby = 3 - holder - separate_primary_from(testbed, holder).await;
+            let there = format!(
+                "SELECT pg_sleep(3600) WHERE inet_server_addr() = '{}'",
+                testbed.cluster.nodes[standby].ip
+            );
+            let sleeping = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+            let mut clients = JoinSet::new();
+            let mut sessions = Vec::new();
+            // The proxy chooses the standby with the fewest sessions.
+            while testbed.cluster.nodes[standby]
+                .postgres
+                .sql(sleeping)
+                .await
+                .unwrap()
+                != "t"
+            {
+                assert!(sessions.len() < 20, "no reader gets to that standby");
+                let session = std::sync::Arc::new(application.session(testbed, READ_ONLY_PORT).await);
+                sessions.push(session.clone());
+                let there = there.clone();
+                clients.spawn(async move { drop(session.batch_execute(&there).await) });
+            }
+            // By then the server has acknowledged the query, so the proxy has nothing to retransmit.
+            let is_old = format!("{sleeping} AND now() - query_start > '1 s'");
+            let server = &testbed.cluster.nodes[standby].postgres;
+            let has_waited = async || server.sql(&is_old).await.unwrap() == "t";
+            testbed
+                .cluster
+                .until("the query has run for a second", WAIT_S, has_waited)
+                .await;
+            testbed.network.isolate("lost", standby).unwrap();
+            testbed.cluster.nodes[standby].kill_all();
+            assert_eq!(hanging(clients).await, 0);
+        },
+    );
+}

@@ -357,8 +357,14 @@ const NO_CANDIDATE: Rule = Rule {
 /// The verdict of the first rule that applies. If none does, no member can be promoted.
 pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
     let apply = |rule: &Rule| {
-        let verdict = wal_check::verified(view, (rule.evaluate)(view)?);
-        Some((rule.name, verdict))
+        let verdict = (rule.evaluate)(view)?;
+        // That epoch would never begin, and the end of the last one's WAL would no longer protect it.
+        if let Verdict::Propose(Act::Restart { member, .. }, _) = &verdict
+            && view.reports.get(member).is_some_and(|it| it.report.is_stopping)
+        {
+            return None;
+        }
+        Some((rule.name, wal_check::verified(view, verdict)))
     };
     let no_candidate = || {
         (

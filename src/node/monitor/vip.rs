@@ -130,15 +130,19 @@ impl VipReachability {
             && (is_failing || at >= self.clients_due || !self.found.has_reached(&target.holder));
         let mut clients = BTreeSet::new();
         if is_complete {
-            clients = client_ports(config);
+            clients = writer_ports(config);
+            clients.extend(other_client_ports(config));
             self.clients_due = at.plus(CLIENTS_MS);
         }
         let api = port_of(&config.restapi.listen);
+        // These need not listen on that address, or are tested by the holder itself.
+        let may_refuse = BTreeSet::from_iter(api.into_iter().chain(other_client_ports(config)));
+        let ports = BTreeSet::from_iter(clients.iter().copied().chain(api));
         let hosts = [address.to_string()];
         let others = if is_failing { &target.others[..] } else { &[] };
         let (reached, elsewhere) = tokio::join!(
-            responding(&hosts, &clients, api),
-            responding(others, &clients, api)
+            responding(&hosts, &ports, &may_refuse),
+            responding(others, &ports, &may_refuse)
         );
         // No client needs the REST API, so its port counts only if nothing responds.
         let mut lost = &clients - &reached;
@@ -165,7 +169,7 @@ fn port_of(listen: &str) -> Option<u16> {
 }
 
 /// The ports on which writers use the virtual IP.
-fn client_ports(config: &Config) -> BTreeSet<u16> {
+fn writer_ports(config: &Config) -> BTreeSet<u16> {
     let is_on_primary = config.vip.as_ref().is_none_or(|vip| vip.role == VipRole::Primary);
     let server = config
         .postgresql
@@ -176,21 +180,29 @@ fn client_ports(config: &Config) -> BTreeSet<u16> {
     server.into_iter().chain(proxy).collect()
 }
 
+/// The proxy's port for readers, and that of the generated PgBouncer.
+fn other_client_ports(config: &Config) -> impl Iterator<Item = u16> {
+    let pooled = config
+        .notify
+        .generated_pgbouncer()
+        .map(|pgbouncer| pgbouncer.port);
+    config.read_only_port().into_iter().chain(pooled)
+}
+
 /// The ports that respond on any of these hosts.
-async fn responding(hosts: &[String], clients: &BTreeSet<u16>, api: Option<u16>) -> BTreeSet<u16> {
+async fn responding(hosts: &[String], ports: &BTreeSet<u16>, may_refuse: &BTreeSet<u16>) -> BTreeSet<u16> {
     let mut attempts = Vec::new();
     for host in hosts {
         attempts.extend(
-            clients
+            ports
                 .iter()
-                .chain(&api)
-                .map(|port| connect(host, *port, Some(*port) == api)),
+                .map(|port| connect(host, *port, may_refuse.contains(port))),
         );
     }
     join_all(attempts).await.into_iter().flatten().collect()
 }
 
-/// Returns the port if a connection is accepted. The REST API need not listen on this address, so it may also refuse.
+/// Returns the port if a connection is accepted, or is refused although it `may_refuse`.
 async fn connect(host: &str, port: u16, may_refuse: bool) -> Option<u16> {
     let attempts = REPEATS_MS.map(|delay_ms| {
         Box::pin(async move {
