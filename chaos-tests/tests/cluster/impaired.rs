@@ -84,7 +84,8 @@ async fn a_standby_keeps_its_name_when_it_leaves_and_joins_the_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_missed_two_promotions_within_one_segment_streams_without_a_clone() {
     let mut options = Options::long_lease();
-    options.parameters = vec!["archive_mode: 'on'", "archive_command: 'true'"];
+    // With any other command, the daemon completes the first segment of a timeline soon after the promotion.
+    options.parameters = vec!["archive_mode: 'on'", "archive_command: '/bin/true'"];
     let mut cluster = TestCluster::start(3, options).await;
     let mut primary = cluster.await_converged(RETURN_S).await;
     let absent = cluster.others(primary)[0];
