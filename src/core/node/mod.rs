@@ -532,8 +532,10 @@ impl Core {
     /// Compares the newest probe with the written and the agreed settings.
     fn compare_settings(&mut self, observed: &Observation) {
         self.settings_check.update(observed);
-        let writes = self.operations.main().is_some_and(Operation::configures);
-        let Some(probe) = self.settings_check.probe(observed).filter(|_| !writes) else {
+        if self.operations.main().is_some_and(Operation::configures) {
+            return;
+        }
+        let Some(probe) = self.settings_check.probe(observed) else {
             return;
         };
         let promise = self.replication.promise().map(|promise| promise.epoch);

@@ -58,18 +58,16 @@ impl Silent {
     async fn is_lost(&self) -> bool {
         let limit = Duration::from_millis(ATTEMPT_MS);
         // An error of this machine, such as a failed lookup or a lack of descriptors, is no evidence.
-        let may_respond = async |at: &Endpoint| match tokio::time::timeout(
-            limit,
-            matriarch_resolver::connect(&at.host, at.port),
-        )
-        .await
-        {
-            Ok(Ok(_)) => true,
-            Ok(Err(why)) => !matches!(
-                why.kind(),
-                ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
-            ),
-            Err(_) => false,
+        let may_respond = async |at: &Endpoint| {
+            let connecting = matriarch_resolver::connect(&at.host, at.port);
+            match tokio::time::timeout(limit, connecting).await {
+                Ok(Ok(_)) => true,
+                Ok(Err(why)) => !matches!(
+                    why.kind(),
+                    ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+                ),
+                Err(_) => false,
+            }
         };
         for _ in 0..ATTEMPTS {
             let (responses, ()) = tokio::join!(
