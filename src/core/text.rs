@@ -5,6 +5,54 @@
 
 use std::borrow::Cow;
 
+/// What is wrong, and what to do about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// What is wrong.
+    pub text: String,
+    /// What to do.
+    pub hint: Option<String>,
+}
+
+impl Message {
+    const SEPARATOR: &str = ". Hint: ";
+
+    /// A message without a hint.
+    pub fn new(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            hint: None,
+        }
+    }
+
+    /// The same with this hint.
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        Self {
+            hint: Some(hint.into()),
+            ..self
+        }
+    }
+
+    /// Reads the form in which it is displayed. Reports and the Raft log carry it as that one string, in every release. The result is for
+    /// display only: a name that a user has chosen can contain the separator.
+    pub fn decode(stored: &str) -> Self {
+        match stored.split_once(Self::SEPARATOR) {
+            Some((text, hint)) => Self::new(text).hint(hint),
+            None => Self::new(stored),
+        }
+    }
+}
+
+impl std::fmt::Display for Message {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.hint {
+            Some(hint) => write!(f, "{}{}{hint}", self.text, Self::SEPARATOR),
+            None => f.write_str(&self.text),
+        }
+    }
+}
+
 /// Whether a terminal or an editor acts on this character: control characters, line separators and bidirectional overrides.
 pub fn is_special(c: char) -> bool {
     c.is_control()

@@ -1,6 +1,7 @@
 //! Conditions: the problems that `matriarch status` reports. Each code has a section of its name in `docs/runbook.md`.
 
 use super::ids::MemberName;
+use crate::text::Message;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -209,16 +210,13 @@ impl Condition {
     /// A condition with the usual severity of its code. If `text` ends with a hint, that replaces the usual one.
     pub fn new(code: Code, text: impl AsRef<str>) -> Self {
         let (_, _, severity, usual) = code.row();
-        let (message, hint) = text
-            .as_ref()
-            .split_once(". Hint: ")
-            .unwrap_or((text.as_ref(), usual));
+        let Message { text, hint } = Message::decode(text.as_ref());
         Self {
             code,
             severity,
             member: None,
-            message: message.to_owned(),
-            hint: hint.to_owned(),
+            message: text,
+            hint: hint.unwrap_or_else(|| usual.to_owned()),
         }
     }
 

@@ -49,7 +49,7 @@ pub struct Local<'a> {
     /// This node.
     pub me: &'a MemberName,
     /// Its data directory.
-    pub data: &'a Data,
+    pub data: Data,
     /// Where the data's timeline forked.
     pub fork: Option<Fork>,
     /// The newest timeline that this data directory reached as an agreed primary or as a standby of one.
@@ -130,15 +130,25 @@ pub enum Duty {
     Clone(MemberName, String),
 }
 
+impl Duty {
+    /// Whether it runs a standby on the data, or replaces the data.
+    pub fn uses_data(&self) -> bool {
+        matches!(
+            self,
+            Self::Follow(_) | Self::StandbyWithoutUpstream | Self::Rewind(..) | Self::Clone(..)
+        )
+    }
+}
+
 impl Local<'_> {
     /// A primary runs here that must stop once another epoch is in force.
     fn runs_primary(&self) -> bool {
-        self.running.is_some() || self.process == Process::Up(Some(Role::Primary)) && !self.is_adopted
+        self.running.is_some() || (self.process == Process::Up(Some(Role::Primary)) && !self.is_adopted)
     }
 
     /// The data is a copy of an upstream cluster whose system identifier is not agreed.
     fn has_upstream_copy(&self) -> bool {
-        matches!(self.data, Data::Present { system_id, .. } if self.upstream_id == Some(*system_id))
+        matches!(self.data, Data::Present { system_id, .. } if self.upstream_id == Some(system_id))
     }
 
     /// An adopted PostgreSQL runs as primary. It is never stopped because the cluster agreed otherwise: it may be
@@ -248,7 +258,7 @@ fn duty_of_holder(
         }
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
-        _ if *local.data == Data::Unknown => Duty::Wait("inspecting the data directory".to_owned()),
+        _ if local.data == Data::Unknown => Duty::Wait("inspecting the data directory".to_owned()),
         (Process::Up(None), _) if !local.is_unopened => {
             Duty::Wait("waiting for PostgreSQL to report its role".to_owned())
         }
@@ -277,7 +287,7 @@ fn duty_in_standby_cluster(
         };
     }
     let me = || local.me.clone();
-    match (local.process, local.data) {
+    match (local.process, &local.data) {
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
         _ if origin != Origin::Standby => Duty::Wait("waiting to become the standby leader".to_owned()),
@@ -316,7 +326,7 @@ fn duty_while_fencing(
     if local.runs_adopted_primary() {
         return Duty::Wait("the existing primary is left running".to_owned());
     }
-    match (local.process, local.data) {
+    match (local.process, &local.data) {
         (_, Data::Unknown) => Duty::Wait("inspecting the data directory".to_owned()),
         (_, data) if matches!(data, Data::Absent | Data::Broken(_)) || local.has_upstream_copy() => {
             Duty::Wait("there is no primary to clone from".to_owned())
@@ -350,7 +360,7 @@ fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> 
 /// The epoch was used and no postmaster runs in it. If the promotion never completed, the data is still good for a
 /// standby.
 fn duty_in_used_epoch(state: &State, local: &Local<'_>, epoch: Epoch) -> Duty {
-    match (local.process, local.data) {
+    match (local.process, &local.data) {
         (Process::Down, Data::Present { end: Some(end), .. })
             if !state.is_confirmed() && Some(end.timeline) == state.timeline() =>
         {
@@ -373,7 +383,7 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
     let Some(system_id) = state.system_id else {
         return Duty::Wait(format!("waiting for {primary} to create the database cluster"));
     };
-    let end = match local.data {
+    let end = match &local.data {
         Data::Unknown => return Duty::Wait("inspecting the data directory".to_owned()),
         Data::Absent => return Duty::Clone(primary.clone(), "there is no data yet".to_owned()),
         Data::Broken(why) => return Duty::Clone(primary.clone(), why.clone()),

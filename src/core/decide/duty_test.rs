@@ -40,7 +40,7 @@ let now = scenario.now;
                 prop_assert!(leased(epoch), "rose without a lease");
                 prop_assert!(local.used < epoch, "rose in a used epoch");
                 prop_assert!(matches!(local.process, Process::Down | Process::Up(Some(_))));
-                prop_assert!(*local.data != Data::Unknown);
+                prop_assert!(local.data != Data::Unknown);
             }
             Duty::AwaitLease(epoch) => {
                 prop_assert_eq!(held, Some((local.me, epoch)));
@@ -54,7 +54,7 @@ let now = scenario.now;
             Duty::Follow(of) | Duty::Rewind(of, _) | Duty::Clone(of, _) => {
                 prop_assert!(of != *local.me, "nobody follows itself");
                 prop_assert_eq!(held.map(|(name, _)| name), Some(&of));
-                let alien = matches!(local.data, Data::Present { system_id, .. } if Some(*system_id) != scenario.state.system_id);
+                let alien = matches!(local.data, Data::Present { system_id, .. } if Some(system_id) != scenario.state.system_id);
                 prop_assert!(!alien, "data of another cluster is left alone");
             }
             Duty::Promise(epoch) => {

@@ -74,7 +74,7 @@ impl Scenario {
     pub(crate) fn local(&self) -> Local<'_> {
         Local {
             me: &self.local.me,
-            data: &self.local.data,
+            data: self.local.data.clone(),
             fork: None,
             reached: None,
             primary: None,

@@ -1,8 +1,8 @@
 //! The events that a node's core handles, and the actions that it has its driver carry out.
 
-use super::crashes_and_disk::{DiskCheck, DiskUse};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
+use super::readiness::{DiskCheck, DiskUse};
 use super::self_tests::{Check, CheckResult};
 use crate::cluster::{self, Epoch, NodeRequest, Reachability, Report, Role};
 use crate::node::ledger::LedgerRecord;

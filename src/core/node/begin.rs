@@ -6,16 +6,14 @@
 
 use super::Core;
 use super::action::Action;
-use super::data::{DataCopy, DataDirStatus};
 use super::next::Step;
 use super::observation::Observation;
-use super::operation::Kind;
-use super::operation::{Cutover, DesiredConfig, Operation, Running, Slot, Stop};
+use super::operation::{Cutover, DesiredConfig, Kind, Operation, Slot, Stop};
+use super::restarts::Phase;
 use super::role::LocalRole;
 use super::server::StopCause;
 use super::slots::SlotWork;
-use crate::cluster::{Epoch, Incarnation, Origin};
-use crate::decide::duty::Data;
+use crate::cluster::{DataMove, Epoch, Origin};
 use crate::node::ledger::DataOperation;
 
 /// Interval of checks why a standby's replay is paused, ms; an operator may have paused it.
@@ -27,28 +25,18 @@ impl Core {
     /// Takes a step.
     pub(super) fn take_step(&mut self, step: Step, observed: &Observation) {
         match step {
-            Step::Begin(Operation::StartStandby(..)) if self.copy.cannot_catch_up() => {
-                self.data.data = Data::Broken(
-                    "PostgreSQL has repeatedly exited while it replayed the WAL archive".to_owned(),
-                );
-            }
             Step::Begin(operation) => self.begin(operation, observed),
-            Step::Inspect => self.data = DataDirStatus::default(),
-            Step::RequireReinit(why) => {
-                self.retries.forget_rewind();
-                self.data.data = Data::Broken(why);
-            }
+            Step::Inspect => self.copy.forget_directory(),
+            Step::GiveUp(why) => self.copy.give_up(why),
             Step::AbandonEpoch(epoch) => {
-                self.record(|ledger| ledger.used = epoch);
+                self.out.record(|ledger| ledger.used = epoch);
                 self.begin_epoch(epoch);
                 self.server.stopping(StopCause::NotElected(epoch));
-                self.record_running(
-                    Operation::Fence("it is not running as the elected primary".to_owned()),
-                    observed,
-                );
+                let fence = Operation::Fence("it is not running as the elected primary".to_owned());
+                self.operations.begin(fence, observed.now, &mut self.out);
             }
             Step::End(epoch) => self.server.end(epoch, "PostgreSQL is not running"),
-            Step::TakeOwnership => self.record(|ledger| ledger.is_adopted = false),
+            Step::TakeOwnership => self.out.record(|ledger| ledger.is_adopted = false),
             Step::Blocked(why) => self.server.set_problem(why),
         }
     }
@@ -57,9 +45,8 @@ impl Core {
     pub(super) fn begin(&mut self, operation: Operation, observed: &Observation) {
         let now = observed.now;
         if super::target::uses_target(&operation) {
-            self.release_target();
+            self.target.release(&mut self.operations, &mut self.out);
         }
-        self.stall.begun(&operation, now);
         match &operation {
             Operation::Inspect { .. }
             | Operation::ReadEnd { .. }
@@ -75,7 +62,8 @@ impl Core {
                 ..
             } => {
                 if *create {
-                    self.record(|ledger| ledger.doing = Some(DataOperation::Bootstrap));
+                    self.out
+                        .record(|ledger| ledger.doing = Some(DataOperation::Bootstrap));
                 }
                 self.use_epoch(*epoch, Origin::Bootstrap, wanted);
             }
@@ -87,20 +75,21 @@ impl Core {
             Operation::Promote { epoch, wanted, .. } => self.use_epoch(*epoch, Origin::Promotion, wanted),
             Operation::ArchiveRemaining(_) => {}
             Operation::StartStandby(wanted, _) => {
-                self.copy.starts = self.copy.starts.saturating_add(1);
-                self.actions.push(Action::Disarm);
+                self.out.push(Action::Disarm);
                 self.replication.configure_standby(wanted.clone());
             }
             Operation::Configure { wanted, answers } => {
-                self.postmaster.is_armed &= !wanted.is_nameless();
+                if wanted.is_nameless() {
+                    self.postmaster.set_armed(false);
+                }
                 self.replication.configure(wanted.clone(), *answers);
             }
             Operation::RestartStandby { wanted, .. } => {
                 self.replication.configure_standby(wanted.clone());
-                if let Some(restart) = &mut self.requests.restart {
-                    restart.begun = true;
+                if self.restarts.is_in_progress() {
+                    self.restarts.advance(Phase::RestartsStandby);
                 } else {
-                    self.actions
+                    self.out
                         .warn("restarting the standby: its binaries were replaced, and it does not stream");
                     self.callbacks.expect_stop(true);
                     self.retries.postpone(Kind::Raise, now.plus(RAISE_EVERY_MS));
@@ -126,7 +115,7 @@ impl Core {
                     Some(missing) => ("to copy", [&missing.names[..], &missing.to_synchronize].concat()),
                     None => ("to remove", stranded.clone()),
                 };
-                self.actions.info(format!(
+                self.out.info(format!(
                     "restarting the standby {word} the logical replication slots {}",
                     names.join(", ")
                 ));
@@ -134,32 +123,31 @@ impl Core {
                 self.replication.configure_standby((**wanted).clone());
             }
             Operation::Promise { epoch, .. } => {
-                if self.ledger.promised < *epoch {
+                if self.ledger().promised < *epoch {
                     self.replication.void_promise();
-                    self.record(|ledger| ledger.promised = *epoch);
+                    self.out.record(|ledger| ledger.promised = *epoch);
                 }
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
                 self.replication.forget_written();
             }
             Operation::Prepare { epoch, grace_ms, .. } => {
-                let asked = observed.state.switchover.as_ref().filter(|_| grace_ms.is_none());
-                if let Some((word, begun)) = asked.and_then(|asked| Some((asked.word(), asked.of(*epoch)?))) {
-                    self.actions
+                if grace_ms.is_none()
+                    && let Some(asked) = &observed.state.switchover
+                    && let Some(begun) = asked.of(*epoch)
+                {
+                    let word = asked.word();
+                    self.out
                         .info(format!("starting {word} to {}: writing a checkpoint", begun.to));
                 }
             }
             Operation::Fence(why) => {
-                if self.ledger.doing.is_some() {
-                    self.data = DataDirStatus::default();
-                }
-                self.actions
-                    .warn(format!("stopping PostgreSQL immediately: {why}"));
+                self.out.warn(format!("stopping PostgreSQL immediately: {why}"));
                 self.callbacks.expect_stop(false);
                 self.role.killed(now);
                 self.server.stopping(StopCause::Fence(why.clone()));
             }
-            Operation::Stop(stop) => self.begin_stop(stop, observed),
-            Operation::Clone { from, copy, why, .. } => {
+            Operation::Stop(stop) => self.begin_stop(stop),
+            Operation::Clone { from, why, .. } => {
                 let place = from
                     .at
                     .as_ref()
@@ -169,8 +157,7 @@ impl Core {
                 } else {
                     place
                 };
-                self.actions.info(format!("copying the data from {place}: {why}"));
-                self.replace_data(DataOperation::Clone, *copy);
+                self.out.info(format!("copying the data from {place}: {why}"));
             }
             Operation::Cutover { cutover, .. } => {
                 let (message, cause) = match cutover {
@@ -183,51 +170,42 @@ impl Core {
                         StopCause::Restore,
                     ),
                 };
-                self.actions.info(message);
+                self.out.info(message);
                 self.server.stopping(cause);
                 // If the cutover is abandoned, a failover would void the target instance or the copy.
                 self.server.restart_in_place_after(self.role.epoch());
-                self.abort(Slot::Proof);
+                self.operations.abort(Slot::Proof, &mut self.out);
                 self.callbacks.expect_stop(false);
                 // The operation changes PostgreSQL's settings whether or not it succeeds.
                 self.replication.forget_written();
             }
-            Operation::MoveData(step) => self.begin_move(*step, observed),
+            Operation::MoveData(step) => self.begin_move(*step),
             Operation::Exchange(_) => {
                 let copy = observed
                     .state
                     .member(&observed.config.name)
                     .and_then(|member| member.info.incarnation);
-                self.record(|ledger| ledger.exchanging = observed.state.system_id.zip(copy));
-                self.finish_in_pause();
-                self.actions.info(
+                self.out
+                    .record(|ledger| ledger.exchanging = observed.state.system_id.zip(copy));
+                self.complete_in_pause();
+                self.out.info(
                     "upgrade cutover: swapping the data directory with that of the other major version",
                 );
                 self.callbacks.expect_stop(false);
                 self.replication.forget_written();
             }
-            Operation::Rewind { copy, why, .. } => {
-                self.actions.info(format!("rewinding: {why}"));
-                self.replace_data(DataOperation::Rewind, *copy);
-                self.retries.rewinding(self.data.end);
-            }
+            Operation::Rewind { why, .. } => self.out.info(format!("rewinding: {why}")),
         }
-        self.record_running(operation, observed);
+        self.replication
+            .review_promise(self.copy.begun(&operation, now, &mut self.out));
+        self.operations.begin(operation, now, &mut self.out);
     }
 
     /// A permanent slot is in the ledger before it exists, so that it is dropped once it is permanent no longer.
     fn begin_slots(&mut self, work: &SlotWork, observed: &Observation) {
-        self.record(|ledger| ledger.slots.extend(work.permanent.keys().cloned()));
+        self.out
+            .record(|ledger| ledger.slots.extend(work.permanent.keys().cloned()));
         self.slots.begun(work, observed);
-    }
-
-    fn record_running(&mut self, operation: Operation, observed: &Observation) {
-        self.actions.push(Action::Begin(operation.clone()));
-        let slot = operation.slot();
-        *self.operations.at(slot) = Some(Running {
-            operation,
-            begun: observed.now,
-        });
     }
 
     fn begin_epoch(&mut self, epoch: Epoch) {
@@ -237,8 +215,8 @@ impl Core {
 
     /// Begins an epoch as primary: first the ledger, then the guard's deadline, then PostgreSQL.
     fn use_epoch(&mut self, epoch: Epoch, origin: Origin, wanted: &DesiredConfig) {
-        self.record(|ledger| ledger.used = epoch);
-        self.actions.push(Action::Arm(epoch));
+        self.out.record(|ledger| ledger.used = epoch);
+        self.out.push(Action::Arm(epoch));
         self.begin_epoch(epoch);
         self.replication.configure_first(wanted.clone());
         // The server's slots may have been dropped while it was a standby, or never created.
@@ -250,73 +228,66 @@ impl Core {
             Origin::Restart => "primary again by restarting PostgreSQL",
             Origin::Standby => "the standby leader",
         };
-        self.actions.info(format!("becoming {how} (epoch {epoch})"));
+        self.out.info(format!("becoming {how} (epoch {epoch})"));
     }
 
-    /// The new copy gets its identity first: what the old one has acknowledged must not be expected of it, even if the
-    /// operation is interrupted.
-    pub(super) fn replace_data(&mut self, doing: DataOperation, copy: Incarnation) {
-        // A clone that fails is repeated.
-        self.copy = DataCopy {
-            is_kept: self.copy.is_kept,
-            ..DataCopy::default()
-        };
-        self.replication.void_promise();
-        let reinit = self.reinit;
-        self.record(|ledger| {
-            ledger.doing = Some(doing);
-            ledger.exchanging = None;
-            ledger.incarnation = Some(copy);
-            ledger.found_data = false;
-            reinit.record(ledger);
-        });
+    fn begin_move(&mut self, step: DataMove) {
+        self.callbacks.expect_stop(false);
+        self.replication.forget_written();
+        match step {
+            DataMove::Install { timeline, .. } => self.out.info(format!(
+                "restore cutover: replacing the data with the copy on timeline {timeline}"
+            )),
+            DataMove::Lend(_) if self.ledger().doing.is_none() => {
+                self.out
+                    .warn("the standby's data directory is used for a restore in place");
+            }
+            DataMove::Lend(_) => {}
+        }
     }
 
-    fn begin_stop(&mut self, stop: &Stop, observed: &Observation) {
+    fn begin_stop(&mut self, stop: &Stop) {
         match stop {
             Stop::Standby { why } => {
                 if let Some(why) = why {
-                    self.actions.warn(format!("stopping the standby: {why}"));
+                    self.out.warn(format!("stopping the standby: {why}"));
                     self.server.stopping(StopCause::Standby(why.clone()));
                 }
                 self.callbacks.expect_stop(false);
-                self.data.set_end(None, observed.now);
             }
             Stop::Leaving { .. } => {
                 self.server.stopping(StopCause::Daemon);
                 self.callbacks.expect_stop(false);
             }
             Stop::Switchover { word, to, .. } => {
-                self.actions
+                self.out
                     .info(format!("stopping PostgreSQL for the {word} to {to}"));
                 self.server.stopping(StopCause::Switchover(word, to.clone()));
-                self.abort(Slot::Proof);
-                self.finish_in_pause();
+                self.operations.abort(Slot::Proof, &mut self.out);
+                self.complete_in_pause();
                 self.callbacks.expect_stop(false);
             }
             Stop::Restart(epoch) => {
-                self.actions.info("stopping PostgreSQL for the restart");
+                self.out.info("stopping PostgreSQL for the restart");
                 self.server.stopping(StopCause::Restart);
-                self.abort(Slot::Proof);
-                if let Some(restart) = &mut self.requests.restart {
-                    restart.ending = Some(*epoch);
-                }
+                self.operations.abort(Slot::Proof, &mut self.out);
+                self.restarts.advance(Phase::EndsEpoch(*epoch));
             }
             Stop::Demoted => {
-                self.actions
+                self.out
                     .info("stopping PostgreSQL: this cluster is being demoted to a standby cluster");
                 self.server.stopping(StopCause::Demotion);
-                self.abort(Slot::Proof);
-                self.finish_in_pause();
+                self.operations.abort(Slot::Proof, &mut self.out);
+                self.complete_in_pause();
                 self.callbacks.expect_stop(false);
             }
             Stop::Begun => {
-                self.actions.warn(
+                self.out.warn(
                     "PostgreSQL received an external shutdown request and is rejecting connections; \
                      completing the shutdown",
                 );
                 self.server.stopping(StopCause::External);
-                self.abort(Slot::Proof);
+                self.operations.abort(Slot::Proof, &mut self.out);
             }
         }
     }

@@ -13,15 +13,15 @@ const REPLACEMENT_MS: u64 = 3_000;
 impl Core {
     /// What `decide::duty` needs to know of this node.
     pub(super) fn local<'a>(&'a self, observed: &'a Observation) -> Local<'a> {
-        let ledger = &self.ledger;
+        let ledger = self.ledger();
         let now = observed.now;
         let promise = self.replication.promise();
         Local {
             me: &observed.config.name,
-            data: &self.data.data,
-            fork: self.data.fork,
-            reached: self.reached(),
-            primary: observed.primary_position(self.data.end_at),
+            data: self.copy.directory().data(),
+            fork: self.copy.facts().fork,
+            reached: self.copy.reached(self.ledger()),
+            primary: observed.primary_position(self.copy.facts().end_at),
             unconfirmed_ms: self.primary.unconfirmed_ms(now),
             process: self.process(observed),
             promised: (
@@ -32,10 +32,10 @@ impl Core {
             running: self.role.epoch(),
             lease_epoch: observed.lease.epoch,
             lease_until: observed.lease.until,
-            is_adopted: self.runs_adopted(observed),
+            is_adopted: self.policy(observed).is_adopted,
             is_unopened: self.is_unopened(observed),
             leaving: self.shutdown.is_stopping(),
-            is_unmanaged: self.leaves_alone(observed),
+            is_unmanaged: !self.policy(observed).may_change_data,
             is_standby_cluster: observed.settings.standby_cluster.is_some(),
             upstream_id: ledger.upstream_id,
         }
@@ -43,7 +43,7 @@ impl Core {
 
     /// Whether this is a standby of this cluster that is promoted without accepting a connection first.
     pub(super) fn is_unopened(&self, observed: &Observation) -> bool {
-        self.data.is_unopened && self.role.epoch().is_none() && !self.runs_adopted(observed)
+        self.copy.facts().is_unopened && self.role.epoch().is_none() && !self.policy(observed).is_adopted
     }
 
     /// Until the agreed state is known only the lease counts: a primary taken over from an earlier daemon may run until it expires.
@@ -52,9 +52,9 @@ impl Core {
         let is_primary = self.process(observed) == Process::Up(Some(Role::Primary));
         if has_epoch && observed.now >= lease::stop_at(observed.lease.until) {
             Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned())
-        } else if has_epoch && self.ledger.demotion.is_some() {
+        } else if has_epoch && self.ledger().demotion.is_some() {
             Duty::Fence("an operator has demoted this cluster".to_owned())
-        } else if !has_epoch && is_primary && !self.runs_adopted(observed) {
+        } else if !has_epoch && is_primary && !self.policy(observed).is_adopted {
             Duty::Fence("it is running as a primary, but this member was not elected".to_owned())
         } else {
             Duty::Wait("waiting for contact with the Raft group".to_owned())
@@ -63,7 +63,7 @@ impl Core {
 
     /// What follows from data that the cluster no longer uses, while its target instance may have the right one.
     pub(super) fn exchange_duty(&self, observed: &Observation) -> Option<Duty> {
-        let found = self.data.system_id()?;
+        let found = self.copy.system_id()?;
         let agreed = observed.state.system_id?;
         if !observed.state.is_superseded(found) {
             return None;
@@ -91,7 +91,7 @@ impl Core {
         // A server that is shutting down fails these tests, too.
         let is_shutting_down =
             self.operations.stops() && !matches!(self.operations.main(), Some(Operation::Fence(_)));
-        let is_ours = !observed.state.pause.is_on() && !self.runs_adopted(observed) && !is_shutting_down;
+        let is_ours = self.policy(observed).may_intervene && !is_shutting_down;
         if limit_ms == 0 || !is_ours || tests.failure(&Test::OF_DISKS, FAILED_MS).is_some() {
             return None;
         }
@@ -100,12 +100,13 @@ impl Core {
         let is_common = observed
             .others()
             .any(|other| other.failure(&[problem.test], FAILED_MS).is_some());
-        (is_local || self.role.is_verified_primary() && !problem.is_error && !is_common).then_some(problem)
+        let is_hung_primary = self.role.is_verified_primary() && !problem.is_error && !is_common;
+        (is_local || is_hung_primary).then_some(problem)
     }
 
     /// Why this node's server must stop, although it is a standby or has its lease.
     pub(super) fn why_to_stop(&self, observed: &Observation) -> Option<String> {
-        if observed.state.pause.is_on() {
+        if !self.policy(observed).may_intervene {
             return None;
         }
         let tests = self.tests.results();
@@ -120,22 +121,24 @@ impl Core {
                 .switchover
                 .as_ref()
                 .is_some_and(|asked| asked.failover);
-        let failed = tests
-            .failure(&Test::OF_THE_SERVER, FAILED_MS)
-            .filter(|_| is_replaced);
-        if let Some(problem) = failed.or_else(|| self.why_to_restart(observed)) {
+        if is_replaced && let Some(problem) = tests.failure(&Test::OF_THE_SERVER, FAILED_MS) {
             return Some(problem.detail.clone());
+        }
+        if let Some(problem) = self.why_to_restart(observed) {
+            return Some(problem.detail.clone());
+        }
+        if !self.role.is_verified_primary() {
+            return None;
         }
         // It steps down for a disk error only if another member can take over.
         let error = tests
             .failure(&[Test::DataDisk], u64::MAX)
             .map(|problem| problem.detail.clone());
-        let error = self.health.lasting_fault().map(ToString::to_string).or(error);
-        if error.is_some() && observed.has_successor() && self.role.is_verified_primary() {
+        let error = self.readiness.lasting_fault().map(ToString::to_string).or(error);
+        if error.is_some() && observed.has_successor() {
             return error;
         }
-        let unwatched = observed.server.unwatched.clone();
-        unwatched.filter(|_| self.role.is_verified_primary())
+        observed.server.unwatched.clone()
     }
 
     /// Whether a node without a place in its group still has to stop its standby before the daemon ends.
@@ -143,7 +146,7 @@ impl Core {
         let process = self.process(observed);
         let is_primary = self.role.epoch().is_some() || process == Process::Up(Some(Role::Primary));
         let is_over = process == Process::Down && self.operations.is_idle();
-        let stays = is_primary || is_over || self.runs_adopted(observed);
+        let stays = is_primary || is_over || self.policy(observed).is_adopted;
         observed.group.expelled.is_some() && observed.has_postgres() && !stays
     }
 
@@ -161,7 +164,7 @@ impl Core {
             )));
         }
         // In an older state, this node may be no member yet.
-        if self.caught_up
+        if self.is_caught_up
             && let Some(why) = state.name_conflict(me, &observed.settings)
         {
             return Err(Unfit::Misplaced(format!(
@@ -169,7 +172,7 @@ impl Core {
             )));
         }
         let is_adopted_primary =
-            self.runs_adopted(observed) && self.process(observed) == Process::Up(Some(Role::Primary));
+            self.policy(observed).is_adopted && self.process(observed) == Process::Up(Some(Role::Primary));
         let primary = state.primacy.last().map(|(holder, _)| holder);
         match primary.filter(|holder| is_adopted_primary && state.system_id.is_some() && *holder != me) {
             None => Ok(()),
@@ -183,12 +186,16 @@ impl Core {
 
     /// Why the data directory must not be touched: it belongs to another cluster, or holds something else.
     pub(super) fn why_foreign(&self, observed: &Observation) -> Option<String> {
-        if let (Some(found), Some(agreed)) = (self.data.system_id(), observed.state.system_id)
-        && found != agreed
-        && Some(found) != self.ledger.upstream_id
+        let is_replaceable = |found| {
+            observed.state.is_superseded(found)
+                && (self.exchange_duty(observed).is_some() || !observed.was_primary())
+        };
         // A major upgrade changes what is agreed, and this node may not have applied that yet.
-        && self.caught_up
-        && !(observed.state.is_superseded(found) && (self.exchange_duty(observed).is_some() || !observed.was_primary()))
+        if self.is_caught_up
+            && let (Some(found), Some(agreed)) = (self.copy.system_id(), observed.state.system_id)
+            && found != agreed
+            && Some(found) != self.ledger().upstream_id
+            && !is_replaceable(found)
         {
             return Some(format!(
                 "postgresql.data_dir: {} has system identifier {found}, but this cluster has {agreed}. \
@@ -197,10 +204,10 @@ impl Core {
             ));
         }
         // A member keeps its vote, and waits until the directory can be used.
-        self.data
-            .foreign
-            .clone()
-            .filter(|_| self.ledger.system_id.is_none())
+        if self.ledger().system_id.is_some() {
+            return None;
+        }
+        self.copy.directory().foreign().map(str::to_owned)
     }
 }
 

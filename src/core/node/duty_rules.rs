@@ -5,8 +5,8 @@
 //! data that must be moved, then the exceptions for a primary, then those for a standby. The table is dumped to a golden file,
 //! so that every change of rules is a reviewable diff.
 
-use super::Core;
 use super::observation::Observation;
+use super::{Core, other_clusters};
 use crate::decide::duty::{self, Duty};
 
 /// One row of the table.
@@ -43,7 +43,7 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
         name: "catching-up",
         description: "The daemon has not caught up with the Raft leader: wait, but stop a primary that has no lease or \
             was demoted offline.",
-        evaluate: |core, observed, _| (!core.caught_up).then(|| core.duty_before_catching_up(observed)),
+        evaluate: |core, observed, _| (!core.is_caught_up).then(|| core.duty_before_catching_up(observed)),
     },
     DutyRule {
         name: "superseded-data",
@@ -54,7 +54,7 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
     DutyRule {
         name: "restore-data",
         description: "A restore lends or replaces the data directory: move the data.",
-        evaluate: |core, observed, _| core.restore_duty(observed),
+        evaluate: |core, observed, _| core.copy.restore_duty(&core.situation(observed)),
     },
     DutyRule {
         name: "server-failure",
@@ -65,7 +65,7 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
     DutyRule {
         name: "failsafe-promise",
         description: "This node has promised the previous primary not to take over: delay the promotion.",
-        evaluate: Core::await_failsafe_promise,
+        evaluate: |core, observed, agreed| core.failsafe.delay_promotion(observed, agreed),
     },
     DutyRule {
         name: "cutover",
@@ -79,33 +79,38 @@ pub(super) const DUTY_RULES: &[DutyRule] = &[
         name: "cluster-demoted",
         description: "Another cluster has taken over, or an operator has demoted this one: stop the primary, and \
             start none.",
-        evaluate: Core::yield_to_other_cluster,
+        evaluate: |core, observed, agreed| {
+            other_clusters::yield_to_successor(&core.situation(observed), agreed)
+        },
     },
     DutyRule {
         name: "poll-other-clusters",
         description: "A standby cluster may have been promoted during an outage: poll it before becoming primary.",
-        evaluate: Core::await_poll_of_other_clusters,
+        evaluate: |core, observed, agreed| core.other_clusters.await_poll(observed, agreed),
     },
     DutyRule {
         name: "diverged-wal",
         description: "The data has WAL that the primary lacks on the same timeline: keep it for an operator.",
-        evaluate: |core, _, agreed| core.keep_diverged(agreed),
+        evaluate: |core, _, agreed| core.copy.keep_diverged(agreed),
     },
     DutyRule {
         name: "unchecked-wal",
         description: "The Raft leader has not checked the WAL for divergence: neither start nor replace the data.",
-        evaluate: Core::await_wal_check,
+        evaluate: |core, observed, agreed| core.copy.await_wal_check(&core.situation(observed), agreed),
     },
     DutyRule {
         name: "restored-backup",
         description: "The data was restored from the repository and has not streamed yet: follow instead of \
             rewinding or cloning.",
-        evaluate: Core::trust_restored,
+        evaluate: |core, observed, agreed| core.copy.trust_restored(observed, agreed),
     },
     DutyRule {
         name: "upstream-rewind",
         description: "The standby leader has WAL that the upstream cluster never acknowledged: rewind it.",
-        evaluate: Core::rewind_to_upstream,
+        evaluate: |core, observed, agreed| {
+            core.copy
+                .rewind_to_upstream(&core.situation(observed), core.operations.main(), agreed)
+        },
     },
     DutyRule {
         name: AGREED,

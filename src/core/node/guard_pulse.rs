@@ -1,8 +1,8 @@
 //! Notices a guard that hangs: it enforces no deadline, so nothing may be writable.
 
-use super::Actions;
 use super::action::Action;
 use super::observation::Observation;
+use super::outputs::Outputs;
 use crate::cluster::Moment;
 
 /// Time without a tick after which the guard counts as hung, ms; two are at most 100 ms apart while a deadline is set.
@@ -32,13 +32,13 @@ impl GuardPulse {
     }
 
     /// Returns whether the guard is alive; if it is not, PostgreSQL is stopped without it, and the lease is not renewed until
-    /// the guard recovers. `is_primary`: there is a deadline to enforce.
-    pub(super) fn update(&mut self, observed: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
+    /// the guard recovers.
+    pub(super) fn update(&mut self, observed: &Observation, has_deadline: bool, out: &mut Outputs) -> bool {
         let now = observed.now;
         self.ticks.1 += now
             .since(std::mem::replace(&mut self.updated_at, now))
             .min(PASS_MS);
-        if self.ticks.0 != observed.heartbeat || !is_primary || observed.state.pause.is_on() {
+        if self.ticks.0 != observed.heartbeat || !has_deadline {
             self.ticks = (observed.heartbeat, 0);
             self.killing = None;
             return true;
@@ -52,13 +52,13 @@ impl GuardPulse {
             return false;
         }
         if self.killing.is_none() {
-            actions.error("the guard process is unresponsive; stopping PostgreSQL without it");
+            out.error("the guard process is unresponsive; stopping PostgreSQL without it");
         }
         let known = self.killing.filter(|(of, _)| *of == pid);
         let since = known.map_or(now, |(_, since)| since);
         self.killing = Some((pid, since));
         let hard = now.since(since) > KILL_MS;
-        actions.push(Action::Kill { pid, hard });
+        out.push(Action::Kill { pid, hard });
         false
     }
 }

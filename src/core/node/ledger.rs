@@ -76,6 +76,14 @@ impl LedgerRecord {
         self.reached = None;
         self.is_new = true;
     }
+
+    /// Records that the data is that of the other major version now: the copy that the agreed quorum counts on.
+    pub(super) fn complete_exchange(&mut self) {
+        (self.system_id, self.incarnation) = self.exchanging.take().unzip();
+        self.reached = None;
+        self.found_data = false;
+        self.slots.clear();
+    }
 }
 
 /// An operation on the data directory that leaves unusable data if interrupted.

@@ -177,8 +177,17 @@ impl Observation {
 
     /// The last answer of the postmaster that runs now.
     pub fn probe(&self) -> Option<&Arc<Probe>> {
-        let is_this = self.probed.postmaster == self.guard.postmaster;
-        self.probed.probe.as_ref().filter(|_| is_this)
+        self.current_probe()?.probe.as_ref()
+    }
+
+    /// The result of the last probe, unless that was of an earlier postmaster.
+    pub(super) fn current_probe(&self) -> Option<&Probed> {
+        (self.probed.postmaster == self.guard.postmaster).then_some(&self.probed)
+    }
+
+    /// The running postmaster, if it is not the `known` one. Without a connection to its guard, the same one may be missing for a moment.
+    pub(super) fn postmaster_after(&self, known: Option<i32>) -> Option<i32> {
+        self.guard.postmaster.filter(|pid| Some(*pid) != known)
     }
 
     /// Whether its last answer shows that it delays the logins of clients.
@@ -188,8 +197,7 @@ impl Observation {
 
     /// [`Probed::unopened`] of the postmaster that runs now.
     pub(super) fn unopened(&self) -> Option<&Arc<Probe>> {
-        let is_this = self.probed.postmaster == self.guard.postmaster;
-        self.probed.unopened.as_ref().filter(|_| is_this)
+        self.current_probe()?.unopened.as_ref()
     }
 
     /// The probe that shows the WAL of the running postmaster, even if that accepts no connections.
@@ -297,7 +305,8 @@ impl Observation {
                 let (_, epoch) = self.state.primacy.held()?;
                 let there = aged.age_ms + age_ms < STALE_MS && *name != self.config.name;
                 let fits = member.info.tags.clonefrom == clonefrom && view::streams(&aged.report, epoch);
-                member.info.postgres.clone().filter(|_| there && fits)
+                let endpoint = member.info.postgres.as_ref()?;
+                (there && fits).then(|| endpoint.clone())
             })
         };
         let mut all: Vec<Endpoint> = standbys(true).chain([primary]).chain(standbys(false)).collect();

@@ -1,8 +1,8 @@
 //! The operations on PostgreSQL as data: what is to be done, and with what. `node/operations` carries them out.
 
 use crate::cluster::{
-    DataMove, Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision,
-    Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
+    DataMove, Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Promise, Revision, Settings,
+    StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
 };
 use crate::decide::sync::BLOCKING_NAMES;
 use crate::node::slots::{CopySettings, LogicalSlots, MissingSlots, SlotWork};
@@ -565,45 +565,4 @@ pub enum OperationResult {
     Succeeded,
     /// An operation without a result failed.
     Failed(Failure),
-}
-
-/// A running operation.
-#[derive(Clone, Debug)]
-pub(super) struct Running {
-    pub(super) operation: Operation,
-    pub(super) begun: Moment,
-}
-
-/// The running operations.
-#[derive(Debug, Default)]
-pub(super) struct RunningOperations {
-    pub(super) main: Option<Running>,
-    pub(super) proof: Option<Running>,
-    pub(super) checkpoint: Option<Running>,
-    pub(super) auxiliary: Option<Running>,
-}
-
-impl RunningOperations {
-    pub(super) fn at(&mut self, slot: Slot) -> &mut Option<Running> {
-        match slot {
-            Slot::Main => &mut self.main,
-            Slot::Proof => &mut self.proof,
-            Slot::Checkpoint => &mut self.checkpoint,
-            Slot::Auxiliary => &mut self.auxiliary,
-        }
-    }
-
-    /// The operation in the main slot.
-    pub(super) fn main(&self) -> Option<&Operation> {
-        self.main.as_ref().map(|running| &running.operation)
-    }
-
-    pub(super) fn is_idle(&self) -> bool {
-        self.main.is_none()
-    }
-
-    /// Whether the postmaster that runs now is being stopped by this node.
-    pub(super) fn stops(&self) -> bool {
-        self.main().is_some_and(Operation::stops)
-    }
 }

@@ -49,8 +49,7 @@ pub(super) struct PrimaryWatch {
     reaching: bool,
     /// When the leader last requested a report.
     requested_at: Option<Moment>,
-    /// The valid result for the present epoch.
-    pub(super) reachability: Option<(Epoch, Reachability)>,
+    reachability: Option<(Epoch, Reachability)>,
 }
 
 impl PrimaryWatch {
@@ -66,6 +65,11 @@ impl PrimaryWatch {
             requested_at: None,
             reachability: None,
         }
+    }
+
+    /// The valid result for the present epoch.
+    pub(super) fn reachability(&self) -> Option<(Epoch, Reachability)> {
+        self.reachability
     }
 
     /// Since when this node knows the current epoch.
@@ -166,8 +170,10 @@ impl PrimaryWatch {
             None if is_requested => LATE_MS,
             None => return None,
         };
-        let direct_ms = observed.holder.silence_ms.filter(|_| !is_requested);
-        let age_ms = direct_ms.map_or(relayed_ms, |direct_ms| direct_ms.min(relayed_ms));
+        let age_ms = match observed.holder.silence_ms {
+            Some(direct_ms) if !is_requested => direct_ms.min(relayed_ms),
+            _ => relayed_ms,
+        };
         Some((primary, epoch, age_ms))
     }
 }

@@ -1,5 +1,6 @@
 //! The node's part in synchronous replication: the configuration it writes, its promise in a fence, and its proof as primary.
 
+use super::copy::ReportedEnd;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{
@@ -95,6 +96,13 @@ impl Replication {
     /// Records that the promise must be fulfilled again.
     pub(super) fn void_promise(&mut self) {
         self.promise = None;
+    }
+
+    /// The same, if what the promise says of the WAL no longer holds.
+    pub(super) fn review_promise(&mut self, end: ReportedEnd) {
+        if end == ReportedEnd::Void {
+            self.void_promise();
+        }
     }
 
     /// The newest change of the synchronous standbys that is proved.
@@ -248,7 +256,8 @@ fn names(observed: &Observation) -> Option<String> {
     // The members of a standby cluster prepare for its promotion in the same way. In strict mode, commits wait for the first quorum.
     let settings = &observed.settings;
     let is_strict = settings.synchronous_mode_strict && settings.standby_cluster.is_none();
-    if !(observed.state.sync.is_on() || configured && (is_strict || observed.state.primacy.is_standby())) {
+    let is_prepared = configured && (is_strict || observed.state.primacy.is_standby());
+    if !observed.state.sync.is_on() && !is_prepared {
         return None;
     }
     let is_own = |quorum: &&Quorum| observed.is_holder() && quorum.primary == observed.config.name;

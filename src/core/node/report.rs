@@ -1,16 +1,16 @@
 //! Builds this node's report.
 
-use super::Core;
 use super::duty_rules::AGREED;
 use super::observation::Observation;
 use super::operation::{Cutover, FirstConfig, Operation, Stop};
-use super::pgbouncer::PreparedStop;
+use super::planned_stop::PlannedStop;
+use super::{Core, failsafe, other_clusters, pause};
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
-    Report, Revision, Role, Sender, Test, WalEnd, WalSender,
+    Report, Role, Sender, Test, WalEnd, WalSender,
 };
 use crate::config::{self, Config};
-use crate::decide::duty::{Data, Duty, Process};
+use crate::decide::duty::{Duty, Process};
 use crate::decide::lines::{self, IdleRole};
 use crate::decide::sync_defaults::with_choices;
 use crate::node::ledger::LedgerRecord;
@@ -46,9 +46,9 @@ pub fn info(config: &Config, raft_id: u64, ledger: &LedgerRecord) -> MemberInfo 
 
 /// Why this standby could not make its commits wait for a quorum after a promotion.
 fn cannot_load_quorum(observed: &Observation) -> Option<String> {
-    observed
-        .probe()
-        .filter(|probe| probe.in_recovery && observed.state.sync.is_on())?;
+    if !observed.probe()?.in_recovery || !observed.state.sync.is_on() {
+        return None;
+    }
     let server = observed.monitoring.measurements.as_ref()?.server.as_ref()?;
     server.configuration_error.clone()
 }
@@ -67,43 +67,24 @@ impl Core {
     /// This node's report.
     pub(super) fn report(&self, observed: &Observation) -> Report {
         let config = &observed.config;
+        let situation = self.situation(observed);
         let unpromotable = self
             .why_unpromotable(observed)
             .or_else(|| self.why_without_data(observed));
         let offer = self.offer(observed);
-        let impostors = self.settings_check.impostors();
-        let own = (self
-            .slots
-            .problems()
-            .iter()
-            .cloned()
-            .map(|text| (Code::SlotUnusable, text)))
-        .chain(
-            self.divergence_warning(observed)
-                .map(|text| (Code::UpstreamNotFollowed, text)),
-        )
-        .chain(unlisted_upstream(observed))
-        .chain(self.damage_warning(observed).map(|text| (Code::WalDamaged, text)))
-        .chain(locked_out(observed).map(|text| (Code::LoginRejected, text)))
-        .chain(
-            impostors
-                .iter()
-                .map(|name| (Code::DuplicateStandbyName, super::impostors::warning(name))),
-        );
+        let planned_stop = self.role.planned_stop();
         let is_stopping_standby = self.shutdown.is_stopping() && self.role.epoch().is_none();
         let mut monitoring = observed.monitoring.clone();
-        monitoring
-            .conditions
-            .extend(own.map(|(code, text)| Condition::new(code, text)));
+        monitoring.conditions.extend(self.conditions(observed));
         Report {
             promise: self.replication.promise(),
-            again: self.requests.restarts_after().or(self.server.restarts_after()),
-            scheduled_restart: self.requests.scheduled(),
+            again: self.restarts.restarts_after().or(self.server.restarts_after()),
+            scheduled_restart: self.restarts.scheduled(),
             synced: self.replication.synced(),
-            primary_node: self.primary.reachability,
+            primary_node: self.primary.reachability(),
             alone: self.settings_check.alone(),
-            rearmed: self.rearmed(observed),
-            info: info(config, observed.group.id, &self.ledger),
+            rearmed: pause::rearmed(&situation),
+            info: info(config, observed.group.id, self.ledger()),
             run: self.run,
             sent_at: observed.now,
             sent_wall_ms: None,
@@ -112,43 +93,67 @@ impl Core {
             awaits_lease: matches!(self.duty, Duty::AwaitLease(_)),
             postgres: observed.has_postgres().then(|| self.postgres_report(observed)),
             unpromotable: unpromotable.map(|why| self.with_start_error(observed, why)),
-            is_full_of_wal: self.health.is_full_of_wal,
+            is_full_of_wal: self.readiness.is_full_of_wal(),
             activity: self.activity(observed),
             duty_rule: (observed.has_postgres() && self.duty_rule != AGREED)
                 .then(|| self.duty_rule.to_owned()),
-            empty: self.data.is_empty(&self.ledger) && !awaits_restore(observed, offer.as_ref()),
+            empty: self.copy.directory().is_empty(self.ledger()) && !awaits_restore(observed, offer.as_ref()),
             offer,
             serves: self.accepts_clients(observed),
-            pause_request: self.role.prepared_stop().and_then(PreparedStop::pause_request),
+            pause_request: planned_stop.and_then(PlannedStop::pause_request),
             requests_pauses: true,
-            preparation: self.preparation_report(observed).map(Box::new),
+            preparation: planned_stop.and_then(|stop| stop.report(observed)).map(Box::new),
             is_stopping: self.shutdown.has_standby() || is_stopping_standby,
             archive: observed.server.archive,
             proxy: config.proxy_address(),
             vip_status: observed.vip,
             monitoring,
-            rebuild: self.rebuild_phase(observed),
-            remote: self.remote_report(observed),
+            rebuild: self.copy.rebuild_phase(observed),
+            remote: other_clusters::report(&situation),
             lacking_slots: self.slots.lacking(observed).into_iter().collect(),
             logical_slots: super::slots::definitions(observed),
             slot_identities: super::slots::identities(observed),
             physical_slots: super::slots::physical_slots(observed),
             has_exposed_slots: self.slots.has_exposed(observed),
-            awaits_slot_restart: self.slots.awaits_restart,
+            awaits_slot_restart: self.slots.awaits_restart(),
             unusable_slots: self.slots.unusable().to_vec(),
-            impostors,
+            impostors: self.settings_check.impostors(),
             late_ms: 0,
             late_responses: Default::default(),
             self_tests: self.tests.results().clone(),
             procedures: self
-                .requests
-                .rolling
-                .clone()
+                .restarts
+                .rolling_progress()
                 .into_iter()
-                .chain(self.upgrade_progress(observed))
+                .chain(self.target.report(observed))
                 .chain(observed.server.backups.iter().cloned())
                 .collect(),
         }
+    }
+
+    /// The conditions that only the parts of this node know.
+    fn conditions(&self, observed: &Observation) -> Vec<Condition> {
+        let mut found = Vec::new();
+        let mut add = |code, text: &str| found.push(Condition::new(code, text));
+        for problem in self.slots.problems() {
+            add(Code::SlotUnusable, problem);
+        }
+        if let Some(text) = self.copy.upstream_warning(&self.situation(observed)) {
+            add(Code::UpstreamNotFollowed, &text);
+        }
+        if let Some((code, text)) = unlisted_upstream(observed) {
+            add(code, &text);
+        }
+        if let Some(text) = self.damage_warning(observed) {
+            add(Code::WalDamaged, &text);
+        }
+        if let Some(text) = locked_out(observed) {
+            add(Code::LoginRejected, &text);
+        }
+        for name in self.settings_check.impostors() {
+            add(Code::DuplicateStandbyName, &super::impostors::warning(&name));
+        }
+        found
     }
 
     /// The warning of a standby that has found its WAL damaged during an election.
@@ -165,16 +170,15 @@ impl Core {
     }
 
     fn why_unpromotable(&self, observed: &Observation) -> Option<String> {
-        let tried = self.health.promotion_backoff.why(observed.now).map(str::to_owned);
-        let unfit = self.health.stuck(observed.now).or(tried);
+        let unfit = self.readiness.why_unpromotable(observed.now);
         let disk = self.tests.results().failure(&Test::OF_DISKS, LASTING_MS);
-        let lacks = || self.why_behind_failsafe(observed);
+        let lacks = || failsafe::why_behind(&self.situation(observed));
         let late = self
-            .data
+            .copy
             .system_id()
             .filter(|found| observed.state.is_superseded(*found));
         let late = late.map(|_| "its data directory predates a major upgrade".to_owned());
-        let unagreed = self.ledger.upstream_id;
+        let unagreed = self.ledger().upstream_id;
         let unagreed =
             unagreed.map(|_| "its data is from an incomplete rebuild of the standby cluster".to_owned());
         unfit
@@ -183,14 +187,16 @@ impl Core {
             .or_else(|| cannot_load_quorum(observed))
             .or(unagreed)
             .or(late)
-            .or_else(|| self.divergence())
+            .or_else(|| self.copy.divergence())
             .or_else(lacks)
     }
 
     /// PostgreSQL's own message about its failed start, while it is down.
     fn why_not_started<'a>(&self, observed: &'a Observation) -> Option<&'a String> {
-        let message = observed.server.why_not_started.as_ref();
-        message.filter(|_| self.process(observed) == Process::Down)
+        match self.process(observed) {
+            Process::Down => observed.server.why_not_started.as_ref(),
+            Process::Ending | Process::Up(_) => None,
+        }
     }
 
     fn with_start_error(&self, observed: &Observation, why: String) -> String {
@@ -203,14 +209,11 @@ impl Core {
     /// Why a former primary without usable data cannot be primary again: another member must take over, or an operator must
     /// decide.
     fn why_without_data(&self, observed: &Observation) -> Option<String> {
-        let gone = match &self.data.data {
-            Data::Absent => Some("its data directory is missing or empty".to_owned()),
-            Data::Broken(why) => Some(format!("its data directory is unusable: {why}")),
-            Data::Unknown => self.data.unavailable.clone(),
-            Data::Present { .. } => None,
-        };
-        let had = observed.was_primary() && observed.state.system_id.is_some();
-        gone.filter(|_| had && self.role.epoch().is_none())
+        let had_data = observed.was_primary() && observed.state.system_id.is_some();
+        if !had_data || self.role.epoch().is_some() {
+            return None;
+        }
+        self.copy.directory().why_unusable()
     }
 
     /// This node's claim to the agreed epoch: `Holding` only if the epoch can still be used, `Ended` only after all its
@@ -220,8 +223,8 @@ impl Core {
             return EpochClaim::None;
         };
         let running = self.role.epoch();
-        if !observed.was_primary() || !self.caught_up {
-            return match (running, self.caught_up) {
+        if !observed.was_primary() || !self.is_caught_up {
+            return match (running, self.is_caught_up) {
                 (Some(epoch), false) => EpochClaim::Holding { epoch },
                 _ => EpochClaim::None,
             };
@@ -230,7 +233,7 @@ impl Core {
             // The end of the epoch cannot be reported, so its lease must expire.
             return EpochClaim::None;
         }
-        if running == Some(epoch) || self.ledger.used < epoch {
+        if running == Some(epoch) || self.ledger().used < epoch {
             return EpochClaim::Holding { epoch };
         }
         if running.is_some() {
@@ -246,7 +249,7 @@ impl Core {
             // The claim includes the end of the WAL, so it waits until that is read.
             Process::Down if self.end_is_known(observed) => EpochClaim::Ended {
                 epoch,
-                end: self.data.end,
+                end: self.copy.facts().end,
                 why,
             },
             Process::Up(Some(Role::Replica)) => EpochClaim::Ended {
@@ -259,10 +262,12 @@ impl Core {
     }
 
     fn end_is_known(&self, observed: &Observation) -> bool {
-        let nothing_there = matches!(self.data.data, Data::Absent | Data::Broken(_));
-        let given_up = self.retries.failed_reads() >= UNREADABLE_AFTER;
-        let known = self.data.end.is_some() || nothing_there || given_up || self.is_read_slow(observed);
-        known && self.health.is_known(observed.now)
+        let directory = self.copy.directory();
+        let nothing_there = directory.is_absent() || directory.is_given_up();
+        let given_up = self.copy.failed_reads() >= UNREADABLE_AFTER;
+        let known =
+            self.copy.facts().end.is_some() || nothing_there || given_up || self.is_read_slow(observed);
+        known && self.readiness.is_known(observed.now)
     }
 
     /// With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL, unless a
@@ -271,37 +276,40 @@ impl Core {
         if observed.others().any(|report| report.has_exposed_slots) {
             return false;
         }
-        self.operations.main.as_ref().is_some_and(|running| {
-            let reads = matches!(running.operation, Operation::ReadEnd { .. });
-            reads && observed.now.since(running.begun) > READS_ON_MS && observed.state.sync.is_on()
-        })
+        let since = self.operations.reading_end_since();
+        observed.state.sync.is_on() && since.is_some_and(|since| observed.now.since(since) > READS_ON_MS)
     }
 
     fn offer(&self, observed: &Observation) -> Option<BootstrapOffer> {
         let config = &observed.config;
-        let existing = self.data.system_id();
+        let existing = self.copy.system_id();
         let end = self.adopted_wal_end(observed);
         // Existing data may be used without permission; creating a new database needs it.
         let allowed = config.bootstrap.allow || existing.is_some();
+        let is_known = match existing {
+            Some(_) => end.is_some(),
+            None => self.copy.directory().is_empty(self.ledger()),
+        };
         let ready = observed.state.system_id.is_none()
             && observed.has_postgres()
             && allowed
             && self.why_unpromotable(observed).is_none()
-            && self.caught_up
-            && (existing.is_some() && end.is_some() || self.data.is_empty(&self.ledger));
+            && self.is_caught_up
+            && is_known;
         if !ready {
             return None;
         }
-        let source = config
-            .postgresql
-            .as_ref()
-            .and_then(|section| section.backup.as_ref())
-            .filter(|_| config.bootstrap.from_backup.is_some());
-        let brought = self
-            .data
-            .founding
-            .as_ref()
-            .filter(|_| existing.is_some() || source.is_some());
+        let source = match config.bootstrap.from_backup {
+            Some(_) => config
+                .postgresql
+                .as_ref()
+                .and_then(|section| section.backup.as_ref()),
+            None => None,
+        };
+        let brought = match (existing, source) {
+            (None, None) => None,
+            _ => self.copy.facts().founding.as_ref(),
+        };
         let mut first = match brought {
             Some(FirstConfig::Own(text)) => text.clone(),
             // The node file may have been reloaded since the inspection.
@@ -320,7 +328,7 @@ impl Core {
             existing,
             restores,
             end,
-            standby: existing.is_some() && self.adopts_standby(observed),
+            standby: self.adopts_standby(observed),
             can_promote: config.tags.allow_promotion(),
             received: observed
                 .probe()
@@ -331,21 +339,21 @@ impl Core {
 
     /// End of the adopted data's WAL: from the running server, else as read from disk.
     fn adopted_wal_end(&self, observed: &Observation) -> Option<WalEnd> {
-        let probe = observed.probe().filter(|_| self.runs_adopted(observed));
-        let live = probe.and_then(|probe| {
-            Some(WalEnd {
-                timeline: probe.timeline?,
-                lsn: probe.location.or(probe.replayed)?,
-            })
-        });
-        live.or(self.data.end)
+        if self.policy(observed).is_adopted
+            && let Some(probe) = observed.probe()
+            && let (Some(timeline), Some(lsn)) = (probe.timeline, probe.location.or(probe.replayed))
+        {
+            return Some(WalEnd { timeline, lsn });
+        }
+        self.copy.facts().end
     }
 
-    /// Whether the adopted data is a standby's.
+    /// Whether there is adopted data, and it is a standby's.
     pub(super) fn adopts_standby(&self, observed: &Observation) -> bool {
         match self.process(observed) {
+            _ if self.copy.system_id().is_none() => false,
             Process::Up(Some(role)) => role != Role::Primary,
-            _ => self.data.standby,
+            _ => self.copy.facts().is_standby,
         }
     }
 
@@ -356,7 +364,7 @@ impl Core {
                 self.why_not_started(observed)
                     .map(|why| format!("PostgreSQL did not start: {why}"))
             };
-            let problem = self.divergence().or_else(|| self.server.problem());
+            let problem = self.copy.divergence().or_else(|| self.server.problem());
             return problem
                 .map(|why| self.with_start_error(observed, why))
                 .or_else(message)
@@ -388,40 +396,45 @@ impl Core {
 
     fn postgres_report(&self, observed: &Observation) -> PostgresReport {
         let pid = observed.guard.postmaster;
+        let situation = self.situation(observed);
         // The redo position is read together with the end of the WAL. If even that is slow, a restart must not count as fast.
-        let redo = self.data.redo.or(self.is_read_slow(observed).then(Lsn::default));
+        let redo = self
+            .copy
+            .facts()
+            .redo
+            .or(self.is_read_slow(observed).then(Lsn::default));
         let mut report = PostgresReport {
             state: self.postgres_state(observed),
             role: self.reported_role(observed),
-            system_id: self.data.system_id(),
-            timeline: self.data.timeline,
-            fork: self.data.fork,
-            redo: redo.filter(|_| pid.is_none()),
-            wal_end: self.wal_end(observed),
-            reading_wal: self.is_reading_wal(observed),
+            system_id: self.copy.system_id(),
+            timeline: self.copy.facts().timeline,
+            fork: self.copy.facts().fork,
+            redo: if pid.is_none() { redo } else { None },
+            wal_end: self.copy.wal_end(&situation),
+            reading_wal: self.copy.is_reading_wal(&situation),
             has_many_orphans: (observed.guard.has_many_orphans || self.server.has_leftovers(observed.now))
                 && self.is_end_unasked(),
-            found_stopped: pid.is_none() && !self.wal.saw_primary,
-            diverged: self.divergence().is_some(),
-            continues_replay: self.continues_replay(observed),
-            reached: self.reached(),
+            found_stopped: pid.is_none() && !self.copy.is_left_by_own_primary(),
+            diverged: self.copy.is_diverged(),
+            continues_replay: self.copy.continues_replay(observed),
+            reached: self.copy.reached(self.ledger()),
             locked_out: locked_out(observed).is_some(),
-            is_isolated: self.stall.is_isolated(observed),
-            is_stranded: self.stall.is_stranded(observed.now),
-            tablespaces: self.health.tablespaces.clone(),
-            oldest: observed.probed.oldest.filter(|_| pid.is_some()),
+            is_isolated: self.copy.stall().is_isolated(observed),
+            is_stranded: self.copy.stall().is_stranded(observed.now),
+            tablespaces: self.readiness.tablespaces().to_vec(),
+            oldest: pid.and(observed.probed.oldest),
             ..PostgresReport::default()
         };
         if self.is_unopened(observed) && report.system_id.is_some() {
             let probe = observed.unopened();
             report.is_unopened = true;
-            report.timeline = report.timeline.max(self.postmaster.timeline(observed));
-            report.received = probe.map_or(self.data.end.map(|end| end.lsn), |probe| probe.received);
+            report.timeline = report.timeline.max(self.copy.running_timeline(observed));
+            report.received = probe.map_or(self.copy.facts().end.map(|end| end.lsn), |probe| probe.received);
             let is_streaming = probe.is_some_and(|probe| probe.is_streaming());
             report.replication_state = is_streaming.then(|| "streaming".to_owned());
-            report.streamed_in = self.postmaster.streamed_in(observed);
+            report.streamed_in = self.copy.streamed_in(observed);
         }
-        let Some(probe) = observed.probe().filter(|_| pid.is_some()) else {
+        let Some(probe) = pid.and(observed.probe()) else {
             return report;
         };
         report.probe_age_ms = observed.now.since(observed.probed.at);
@@ -446,7 +459,7 @@ impl Core {
             || self.settings_check.probe(observed).is_none();
         report.timeline = probe
             .timeline
-            .max(self.postmaster.timeline(observed))
+            .max(self.copy.running_timeline(observed))
             .max(report.timeline);
         if probe.in_recovery {
             report.received = probe.received;
@@ -460,7 +473,7 @@ impl Core {
                 (false, false) => None,
             };
             report.replication_state = state.map(str::to_owned);
-            report.streamed_in = self.postmaster.streamed_in(observed);
+            report.streamed_in = self.copy.streamed_in(observed);
         } else {
             report.location = probe.location;
             report.senders = probe.walsenders.iter().map(sender).collect();
@@ -472,7 +485,7 @@ impl Core {
     /// State of the local PostgreSQL in Patroni's terms.
     fn postgres_state(&self, observed: &Observation) -> PostgresState {
         let runs = observed.guard.postmaster.is_some();
-        let restarts = self.requests.restarts_after().is_some();
+        let restarts = self.restarts.restarts_after().is_some();
         match self.operations.main() {
             Some(Operation::Bootstrap { .. }) if !runs => {
                 let restores = observed.config.bootstrap.restores();
@@ -504,7 +517,7 @@ impl Core {
         }
         match self.process(observed) {
             // An adopted primary serves clients, but not for this cluster: that begins with a lease.
-            Process::Up(Some(Role::Primary)) if self.runs_adopted(observed) => PostgresState::Starting,
+            Process::Up(Some(Role::Primary)) if self.policy(observed).is_adopted => PostgresState::Starting,
             Process::Up(Some(_)) if observed.probed.failing_since.is_none() => PostgresState::Running,
             Process::Up(Some(_)) => PostgresState::Unknown,
             Process::Up(None) => PostgresState::Starting,
@@ -518,7 +531,7 @@ impl Core {
         match self.process(observed) {
             Process::Up(Some(role)) => role,
             _ if self.server.was_primary() => Role::Demoted,
-            _ if self.data.system_id().is_none() => Role::Uninitialized,
+            _ if self.copy.system_id().is_none() => Role::Uninitialized,
             _ => Role::Replica,
         }
     }
@@ -532,17 +545,7 @@ impl Core {
             self.operations.main(),
             Some(Operation::Fence(_) | Operation::Stop(_) | Operation::Cutover { .. })
         );
-        let serving = self.is_serving() && self.role.is_verified_primary();
-        serving && !ending && writable && answers && self.gate_is_open(observed)
-    }
-
-    /// Reports, while a pause ends, that this node has a deadline again or no primary.
-    fn rearmed(&self, observed: &Observation) -> Option<Revision> {
-        let crate::cluster::Pause::Ending { since } = observed.state.pause else {
-            return None;
-        };
-        let bound = self.role.epoch().is_none() || observed.guard.armed.is_some() && observed.lease.is_bound;
-        (self.caught_up && bound).then_some(since)
+        !ending && writable && answers && self.gate_is_open(observed)
     }
 
     /// Patroni's line on what this node does while it has no action to take.

@@ -3,9 +3,10 @@
 //! Each check runs beside the node loop, one attempt at a time. An attempt that does not end counts as failing, so a disk that hangs
 //! needs no timeout and blocks only one thread.
 
+use super::action::Action;
+use super::copy::Stall;
 use super::observation::Observation;
-use super::standby_stall::Stall;
-use super::{Action, Actions};
+use super::outputs::Outputs;
 use crate::cluster::{
     Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,
 };
@@ -210,25 +211,25 @@ impl SelfTester {
         observed: &Observation,
         tablespaces: &[Tablespace],
         stall: &Stall,
-        actions: &mut Actions,
+        out: &mut Outputs,
     ) {
         let before = std::mem::take(&mut self.results);
         for check in self.update(observed, tablespaces, stall) {
-            actions.push(Action::Check(check));
+            out.push(Action::Check(check));
         }
         let is_new = |problem: &TestProblem, known: &SelfTests| {
             problem.has_failed_for(FAILED_MS) && known.failure(&[problem.test], FAILED_MS).is_none()
         };
         for problem in &self.results.problems {
             if is_new(problem, &before) {
-                actions.warn(format!("self-test failed: {}", problem.detail));
+                out.warn(format!("self-test failed: {}", problem.detail));
             }
         }
         for problem in &before.problems {
             let is_tested =
                 observed.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test);
             if is_tested && is_new(problem, &self.results) {
-                actions.info(format!("self-test no longer fails (was: {})", problem.detail));
+                out.info(format!("self-test no longer fails (was: {})", problem.detail));
             }
         }
     }
@@ -325,7 +326,7 @@ impl SelfTester {
             return checks;
         };
         checks.extend(self.links(observed, Check::Connect, holder, &primary));
-        if stall.is_starved && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
+        if stall.is_starved() && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
             checks.extend(self.links(observed, Check::Transfer, holder, &primary));
         }
         checks

@@ -1,7 +1,8 @@
 //! What this node remembers of PostgreSQL beyond one postmaster: how the last one ended, and the present problem.
 
 use super::observation::Observation;
-use super::operation::{Operation, RunningOperations, Stop};
+use super::operation::{Operation, Stop};
+use super::running::RunningOperations;
 use crate::cluster::{Epoch, MemberName, Moment, PostgresState};
 use crate::decide::lease;
 use crate::guard::Exit;
@@ -29,6 +30,15 @@ enum Problem {
     Stopped(StopCause),
     #[error("{0}")]
     Other(String),
+}
+
+/// What a result means for the present problem.
+#[must_use]
+#[derive(Debug)]
+pub(super) enum ProblemUpdate {
+    Unchanged,
+    Set(String),
+    Cleared,
 }
 
 /// Why the server is stopped. The messages lack their subject.
@@ -69,6 +79,14 @@ impl Server {
 
     pub(super) fn clear_problem(&mut self) {
         self.problem = None;
+    }
+
+    pub(super) fn update_problem(&mut self, update: ProblemUpdate) {
+        match update {
+            ProblemUpdate::Unchanged => {}
+            ProblemUpdate::Set(why) => self.set_problem(why),
+            ProblemUpdate::Cleared => self.clear_problem(),
+        }
     }
 
     /// Records why a stop begins.

@@ -65,6 +65,8 @@ pub(super) struct Expected<'a> {
     pub(super) is_primary: bool,
     /// Whether it has reloaded its settings since a daemon last verified them.
     pub(super) was_reloaded: bool,
+    /// See [`Policy::may_intervene`](super::situation::Policy::may_intervene).
+    pub(super) may_intervene: bool,
     /// Whether a fencing promise is in force.
     pub(super) has_promised: bool,
     /// The configuration last written, unless it is being written again.
@@ -183,7 +185,7 @@ impl SettingsCheck {
         let differences = expected
             .config
             .filter(|_| found.is_empty())
-            .map(|written| differences(observed, probe, written))
+            .map(|written| differences(observed, probe, written, expected.may_intervene))
             .unwrap_or_default();
         if !differences.is_empty() && observed.now >= self.retry_at {
             self.retry_at = observed.now.plus(RETRY_MS);
@@ -242,12 +244,16 @@ fn is_weak(observed: &Observation, commits: &str) -> bool {
 }
 
 /// Names of the settings that differ from the written ones. During a pause a standby is left to its operators.
-fn differences(observed: &Observation, probe: &Probe, written: &DesiredConfig) -> Vec<&'static str> {
+fn differences(
+    observed: &Observation,
+    probe: &Probe,
+    written: &DesiredConfig,
+    may_intervene: bool,
+) -> Vec<&'static str> {
     let found = &probe.in_force;
-    let paused = observed.state.pause.is_on();
     let names = written.names.as_ref().is_some_and(|names| *names != found.names);
     let commits = written.names.is_some() && is_weak(observed, &found.commits);
-    let streams = probe.in_recovery && !paused && found.conninfo != observed.server.conninfo;
+    let streams = probe.in_recovery && may_intervene && found.conninfo != observed.server.conninfo;
     let published = found.cluster.as_deref().zip(written.cluster.as_ref());
     let misleads = published
         .is_some_and(|(found, written)| serde_json::to_string(written).is_ok_and(|written| written != found));
@@ -255,8 +261,8 @@ fn differences(observed: &Observation, probe: &Probe, written: &DesiredConfig) -
         (names, "synchronous_standby_names"),
         (commits, "synchronous_commit"),
         (streams, "primary_conninfo"),
-        (found.restarts && !paused, "restart_after_crash"),
-        (misleads && !paused, crate::cluster::ClusterInfo::PARAMETER),
+        (found.restarts && may_intervene, "restart_after_crash"),
+        (misleads && may_intervene, crate::cluster::ClusterInfo::PARAMETER),
     ];
     let differing = all.into_iter().filter(|(differs, _)| *differs);
     differing.map(|(_, name)| name).collect()

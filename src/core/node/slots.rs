@@ -56,7 +56,7 @@ pub(super) struct SlotKeeper {
     /// When it was last restarted for them, and the pause until the next time, ms.
     last_restart: (Moment, u64),
     /// Whether it needs such a restart now.
-    pub(super) awaits_restart: bool,
+    awaits_restart: bool,
     /// Since when it does, and commits have not needed it.
     spare_since: Option<Moment>,
 }
@@ -174,7 +174,7 @@ impl SlotKeeper {
         self.known = None;
     }
 
-    /// Records which members are reachable, which postmaster runs, and whether a restart is due. `may_copy`: none has just failed.
+    /// Records which members are reachable, which postmaster runs, and whether a restart is due. `may_copy`: none has just failed, and the policy permits one.
     pub(super) fn update(&mut self, observed: &Observation, may_copy: bool) {
         let ages = observed
             .answer
@@ -196,10 +196,15 @@ impl SlotKeeper {
         // PostgreSQL gets its time, unless a rolling restart waits for it.
         let is_overdue = !self.logical.unsynchronized.is_empty() && rolling_restart(observed).is_some();
         let is_needed = !self.logical.missing.is_empty() || !self.logical.stranded.is_empty() || is_overdue;
-        let is_allowed = !observed.state.pause.is_on() && !is_other_restart_due(observed);
+        let is_allowed = !is_other_restart_due(observed);
         self.awaits_restart = is_needed && is_allowed && may_copy && observed.now.since(at) >= pause_ms;
         let is_spare = self.awaits_restart && self.is_spare(observed);
         self.spare_since = is_spare.then(|| self.spare_since.unwrap_or(observed.now));
+    }
+
+    /// Whether it needs a restart for logical slots now.
+    pub(super) fn awaits_restart(&self) -> bool {
+        self.awaits_restart
     }
 
     /// Whether commits can do without this standby. Where no other can take its place, an operator's entry in `slots` justifies the pause.

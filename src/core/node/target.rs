@@ -3,12 +3,13 @@
 //! A duty is decided only from an inspection that is newer than the last change of the target and of its purpose. Every failure
 //! doubles the pause before the next attempt.
 
-use super::Core;
 use super::observation::Observation;
 use super::operation::{Before, Cutover, Operation, OperationResult, Slot, TargetWork};
+use super::outputs::Outputs;
+use super::running::RunningOperations;
+use super::situation::Situation;
 use crate::backoff::Backoff;
 use crate::cluster::{Failure, MemberProgress, Moment, Revision, permanent, transient};
-use crate::decide::duty::Data;
 use crate::procedure::upgrade::duty::{Local, Purpose, TargetDuty, TargetObservation, TargetOutcome, duty};
 use crate::procedure::upgrade::running;
 use std::mem::{Discriminant, discriminant};
@@ -161,104 +162,95 @@ impl TargetStatus {
         self.due = now.plus(rest_ms.unwrap_or(0));
         self.progress = MemberProgress::default();
     }
-}
 
-impl Core {
     /// Starts afresh when the purpose of the target instance has changed. A cleanup is completed first.
-    pub(super) fn watch_target(&mut self, observed: &Observation) {
-        self.target.awaits_start &= observed.guard.postmaster.is_none();
+    pub(super) fn observe(
+        &mut self,
+        observed: &Observation,
+        operations: &mut RunningOperations,
+        out: &mut Outputs,
+    ) {
+        self.awaits_start &= observed.guard.postmaster.is_none();
         let purpose = Purpose::of(&observed.state, &observed.config.name);
-        if purpose != self.target.purpose && self.release_target() {
-            self.target = TargetStatus {
+        if purpose != self.purpose && self.release(operations, out) {
+            *self = Self {
                 purpose,
-                found: self.target.found.take(),
-                awaits_start: self.target.awaits_start,
-                ..TargetStatus::default()
+                found: self.found.take(),
+                awaits_start: self.awaits_start,
+                ..Self::default()
             };
         }
     }
 
-    /// Whether the member's own data is superseded, and the target instance may have the agreed data.
-    pub(super) fn may_exchange(&self, observed: &Observation) -> bool {
-        let is_superseded = self
-            .data
-            .system_id()
-            .is_some_and(|found| observed.state.is_superseded(found));
+    /// Whether the member's own data, which has this system identifier, is superseded, and the target instance may have the agreed data.
+    pub(super) fn may_exchange(&self, system_id: Option<u64>, observed: &Observation) -> bool {
+        let is_superseded = system_id.is_some_and(|found| observed.state.is_superseded(found));
         let has_agreed = observed
             .state
             .system_id
-            .and_then(|agreed| self.target.has_data_of(agreed));
+            .and_then(|agreed| self.has_data_of(agreed));
         is_superseded && observed.state.upgrade().is_some() && has_agreed != Some(false)
     }
 
     /// Aborts the running operation on the target instance, unless that is a cleanup. Returns whether none runs now.
-    pub(super) fn release_target(&mut self) -> bool {
-        let running = self
-            .operations
-            .auxiliary
-            .as_ref()
-            .map(|running| &running.operation);
-        if matches!(running, Some(Operation::Target(work)) if matches!(work.duty, TargetDuty::CleanUp { .. }))
+    pub(super) fn release(&mut self, operations: &mut RunningOperations, out: &mut Outputs) -> bool {
+        if let Some(Operation::Target(work)) = operations.at(Slot::Auxiliary)
+            && matches!(work.duty, TargetDuty::CleanUp { .. })
         {
             return false;
         }
-        self.abort(Slot::Auxiliary);
-        self.target.is_current = false;
+        operations.abort(Slot::Auxiliary, out);
+        self.is_current = false;
         true
     }
 
-    /// The operation on the target instance that begins now.
-    pub(super) fn next_on_target(&mut self, observed: &Observation) -> Option<Operation> {
-        let mut operations = self
-            .operations
-            .main
-            .iter()
-            .chain(&self.operations.checkpoint)
-            .map(|running| &running.operation);
-        let is_used = self.operations.auxiliary.is_some() || operations.any(uses_target);
-        let is_ready = observed.has_postgres()
-            && self.caught_up
-            && !self.shutdown.is_stopping()
-            && self.data.data != Data::Unknown;
-        if is_used || !is_ready || observed.now < self.target.due {
+    /// The operation on the target instance that begins now. `system_id` is that of the member's own data, and `serves` whether that accepts clients.
+    pub(super) fn next(
+        &mut self,
+        situation: &Situation<'_>,
+        system_id: Option<u64>,
+        serves: bool,
+        out: &mut Outputs,
+    ) -> Option<Operation> {
+        let observed = situation.observed;
+        if observed.now < self.due {
             return None;
         }
-        let status = &mut self.target;
-        let decided = match status.found.as_ref().filter(|_| status.is_current) {
-            None => Ok(Some(TargetDuty::Inspect)),
-            Some(target) => {
+        let decided = match &self.found {
+            Some(target) if self.is_current => {
                 let local = Local {
                     me: &observed.config.name,
-                    serves: self.published.report.serves,
-                    system_id: self.data.system_id(),
+                    serves,
+                    system_id,
                     target,
-                    is_stranded: status.stranded_at.is_some_and(|at| observed.now >= at),
+                    is_stranded: self.stranded_at.is_some_and(|at| observed.now >= at),
                 };
                 duty(&observed.state, &local)
             }
+            _ => Ok(Some(TargetDuty::Inspect)),
         };
         let duty = match decided {
-            Ok(Some(TargetDuty::Follow(..))) if status.awaits_start => return None,
+            Ok(Some(TargetDuty::Follow(..))) if self.awaits_start => return None,
             // The target is laid out like the member's own data, which is moved aside while it is cloned.
             Ok(Some(TargetDuty::Clone(..) | TargetDuty::Link(_)))
-                if self.ledger.doing.is_some() || self.data.system_id().is_none() =>
+                if situation.ledger.doing.is_some() || system_id.is_none() =>
             {
                 return None;
             }
             Ok(duty) => duty?,
             Err(why) => {
-                self.target_failed(why, false, observed);
+                self.failed(why, false, observed.now, out);
                 return None;
             }
         };
         if duty.replaces_data() {
-            status.found = None;
-            status.stranded_at = None;
-            status.progress = MemberProgress::default();
+            self.found = None;
+            self.stranded_at = None;
+            self.progress = MemberProgress::default();
         } else if duty == TargetDuty::Stop {
-            status.stranded_at = None;
+            self.stranded_at = None;
         } else if matches!(duty, TargetDuty::Follow(..)) {
-            status.stranded_at.get_or_insert(observed.now.plus(NO_STREAM_MS));
+            self.stranded_at.get_or_insert(observed.now.plus(NO_STREAM_MS));
         }
         let upgrade = observed.state.upgrade().cloned();
         let settings = observed.settings.clone();
@@ -276,34 +268,45 @@ impl Core {
     }
 
     /// Applies the result of an operation on the target instance.
-    pub(super) fn finish_target(&mut self, duty: &TargetDuty, done: OperationResult, observed: &Observation) {
+    pub(super) fn finished(
+        &mut self,
+        duty: &TargetDuty,
+        done: OperationResult,
+        observed: &Observation,
+        out: &mut Outputs,
+    ) {
         match done {
             OperationResult::Target(outcome) => {
                 // An inspection precedes every repetition.
-                self.target.failing.take_if(|_| *duty != TargetDuty::Inspect);
-                self.target.succeed(duty, outcome, observed.now);
+                if *duty != TargetDuty::Inspect {
+                    self.failing = None;
+                }
+                self.succeed(duty, outcome, observed.now);
             }
             OperationResult::Failed(why) => {
-                let why = self.target.count_failure(duty, why);
-                self.target_failed(why, duty.replaces_data(), observed);
+                let why = self.count_failure(duty, why);
+                self.failed(why, duty.replaces_data(), observed.now, out);
             }
             _ => {}
         }
     }
 
-    fn target_failed(&mut self, why: Failure, is_expensive: bool, observed: &Observation) {
-        if self.target.progress.error.as_ref() != Some(&why) {
-            self.actions.warn(format!("target instance: {why}"));
+    fn failed(&mut self, why: Failure, is_expensive: bool, now: Moment, out: &mut Outputs) {
+        if self.progress.error.as_ref() != Some(&why) {
+            out.warn(format!("target instance: {why}"));
         }
-        self.target.fail(why, is_expensive, observed.now);
+        self.fail(why, is_expensive, now);
     }
 
     /// This node's part in the running upgrade, with the id of that procedure.
-    pub(super) fn upgrade_progress(&self, observed: &Observation) -> Option<(Revision, MemberProgress)> {
-        let (procedure, _) = running(&observed.state).filter(|_| observed.has_postgres())?;
-        let is_current = self.target.purpose == Purpose::of(&observed.state, &observed.config.name);
+    pub(super) fn report(&self, observed: &Observation) -> Option<(Revision, MemberProgress)> {
+        if !observed.has_postgres() {
+            return None;
+        }
+        let (procedure, _) = running(&observed.state)?;
+        let is_current = self.purpose == Purpose::of(&observed.state, &observed.config.name);
         let progress = if is_current {
-            self.target.progress.clone()
+            self.progress.clone()
         } else {
             MemberProgress::default()
         };
@@ -313,7 +316,7 @@ impl Core {
             MemberProgress {
                 activity,
                 detail,
-                differences: if is_current && self.target.purpose.is_primary() {
+                differences: if is_current && self.purpose.is_primary() {
                     observed.server.target_differences.clone()
                 } else {
                     Vec::new()

@@ -5,6 +5,7 @@
 //! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review the diff.
 
 use super::*;
+use crate::cluster::Incarnation;
 use crate::cluster::{
     AgedReport, EpochClaim, Failure, Lsn, NodeRequest, Promise, TargetPrimary, Timeline, UpgradePhase,
     VipStatus, Work,
@@ -13,8 +14,10 @@ use crate::config::{self, Config};
 use crate::decide::remote::RemoteServer;
 use crate::decide::script::Scenario;
 use crate::decide::script_words::{fork, number, timeline, wal_end, words};
+use crate::guard::Exit;
 use crate::guard::GuardState;
 use crate::node::ledger::DataOperation;
+use crate::postgres::ServerStatus;
 use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetObservation, TargetOutcome};
 use matriarch_testing::recorded;
@@ -123,7 +126,7 @@ impl Fixture {
             }
         }
         self.update();
-        let seen = self.core.recorder.seen.clone();
+        let seen = self.core.copy.last_seen().clone();
         self.core = Core::new(6, self.ledger.clone(), running, &self.observed);
         self.core.recall(seen);
     }
@@ -155,7 +158,7 @@ impl Fixture {
 
     fn step(&mut self, event: Event) -> String {
         self.update();
-        let before = self.core.published.report.clone();
+        let before = self.core.publisher.report().clone();
         let mut events = vec![event];
         let mut text = String::new();
         while let Some(event) = events.pop() {
@@ -194,21 +197,21 @@ impl Fixture {
             }
         }
         writeln!(text, "duty {:?}", self.core.duty).unwrap();
-        let claim = &self.core.published.report.epoch_claim;
+        let claim = &self.core.publisher.report().epoch_claim;
         if *claim != before.epoch_claim {
             writeln!(text, "claims {claim:?}").unwrap();
-            let postgres = self.core.published.report.postgres.as_ref();
+            let postgres = self.core.publisher.report().postgres.as_ref();
             if let (EpochClaim::Ended { end: None, .. }, Some(redo)) =
                 (claim, postgres.and_then(|postgres| postgres.redo))
             {
                 writeln!(text, "reports redo from {redo}").unwrap();
             }
         }
-        let conditions = self.core.published.report.monitoring.conditions.iter();
+        let conditions = self.core.publisher.report().monitoring.conditions.iter();
         for condition in conditions.filter(|condition| !before.monitoring.conditions.contains(condition)) {
             writeln!(text, "reports {condition}").unwrap();
         }
-        let preparation = &self.core.published.report.preparation;
+        let preparation = &self.core.publisher.report().preparation;
         if let Some(now) = preparation
             .as_ref()
             .filter(|_| *preparation != before.preparation)
@@ -217,15 +220,15 @@ impl Fixture {
             let names = now.ends_queries_on.iter().map(|name| format!(" (now on {name})"));
             writeln!(text, "{word}: {}{}", now.step, names.collect::<String>()).unwrap();
         }
-        match (before.pause_request, self.core.published.report.pause_request) {
+        match (before.pause_request, self.core.publisher.report().pause_request) {
             (None, Some(_)) => text.push_str("requests a pause\n"),
             (Some(_), None) => text.push_str("withdraws the pause request\n"),
             _ => {}
         }
-        if self.core.published.report.is_stopping && !before.is_stopping {
+        if self.core.publisher.report().is_stopping && !before.is_stopping {
             text.push_str("announces its stop\n");
         }
-        if self.core.published.report.serves != before.serves {
+        if self.core.publisher.report().serves != before.serves {
             writeln!(
                 text,
                 "clients may {}come",
@@ -358,7 +361,9 @@ impl Fixture {
                     .iter()
                     .find(|(key, _)| key == "id")
                     .map(|(_, id)| number(id));
-                self.core.release_target();
+                self.core
+                    .target
+                    .release(&mut self.core.operations, &mut self.core.out);
             }
             "upgrade" => {
                 let mut procedure = crate::fixtures::upgrade(self.cluster.state.revision);
@@ -411,7 +416,7 @@ impl Fixture {
                                 .monitoring
                         }
                     };
-                    let request = self.core.published.report.pause_request;
+                    let request = self.core.publisher.report().pause_request;
                     monitoring.pgbouncer.get_or_insert_default().answered =
                         request.filter(|_| state == "paused");
                 }
@@ -749,7 +754,7 @@ fn no_two_copies_have_the_same_identity() {
     let mut copies = std::collections::BTreeSet::new();
     for _ in 0..1_000 {
         fixture.observed.now = fixture.observed.now.plus(1);
-        assert!(copies.insert(fixture.core.new_copy(&fixture.observed)));
+        assert!(copies.insert(fixture.core.copy.new_incarnation(fixture.observed.now)));
     }
 }
 
@@ -780,10 +785,10 @@ fn the_report_names_a_rule_only_if_it_is_an_exception() {
     fixture.is_unanswered = true;
     fixture.step(Event::Observe);
     assert_eq!(
-        fixture.core.published.report.duty_rule.as_deref(),
+        fixture.core.publisher.report().duty_rule.as_deref(),
         Some("catching-up")
     );
     fixture.is_unanswered = false;
     fixture.step(Event::Observe);
-    assert_eq!(fixture.core.published.report.duty_rule, None);
+    assert_eq!(fixture.core.publisher.report().duty_rule, None);
 }

@@ -65,8 +65,10 @@ impl Observation {
 
     /// The cluster that this node follows as the leader of a standby cluster.
     pub(super) fn followed_cluster(&self) -> Option<&StandbyCluster> {
-        let leads = self.state.primacy.is_standby() && self.is_holder();
-        self.settings.standby_cluster.as_ref().filter(|_| leads)
+        if !self.state.primacy.is_standby() || !self.is_holder() {
+            return None;
+        }
+        self.settings.standby_cluster.as_ref()
     }
 
     /// The server that this standby leader has chosen, whatever its system identifier.

@@ -255,7 +255,7 @@ async fn diagnose(
         return why;
     };
     report_damage(progress, damaged);
-    let cause = text.split(". Hint: ").next().unwrap_or_default();
+    let cause = matriarch_core::text::Message::decode(&text).text;
     permanent!(
         "WAL segment {first} is damaged in the archive; {cause}. Hint: `matriarch status` shows what can still be recovered"
     )

@@ -24,6 +24,7 @@ use crate::decide::slots::is_promotable;
 use crate::decide::switchover::{choose_candidate, knows_slots, preparation};
 use crate::decide::sync::{is_avoided, may_acknowledge};
 use crate::decide::view::{View, restores, streams};
+use crate::text::Message;
 
 /// Time for a member to stop, start and stream again, seconds: it may have much WAL to replay.
 const RETURN_S: u64 = 600;
@@ -171,7 +172,7 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
         RestartPhase::Switchover(to) => {
             let why = state
                 .why_switchover_canceled()
-                .and_then(|why| why.split(". Hint: ").next());
+                .map(|why| Message::decode(why).text);
             let why = why.map_or_else(String::new, |why| format!(": {why}"));
             return Ok(expire(
                 restart,

@@ -8,32 +8,29 @@
 //!
 //! The request is consent to the system identifier that the upstream has at that time, and to no later one.
 
-use super::Core;
-use super::observation::{Observation, STALE_MS};
-use super::operation::Operation;
+use super::DataCopy;
 use crate::cluster::{ClusterRole, MemberName, Rebuild, RewindSource, WalEnd};
 use crate::config;
 use crate::decide::duty::{Duty, Process};
+use crate::node::observation::{Observation, STALE_MS};
+use crate::node::operation::Operation;
+use crate::node::outputs::Outputs;
+use crate::node::situation::Situation;
 use crate::text::shell_word;
 
 const RESTORE_COMMAND: &str = "restore_command";
 
-impl Core {
-    /// The system identifier that a new copy must have.
-    pub(super) fn expected_system_id(&self, observed: &Observation) -> Option<u64> {
-        self.reinit.upstream_id.or(observed.state.system_id)
-    }
-
+impl DataCopy {
     /// Ends a rebuild when the cluster has agreed on the new copy, or this node no longer leads.
-    pub(super) fn watch_rebuild(&mut self, observed: &Observation) {
+    pub(super) fn end_finished_rebuild(&mut self, situation: &Situation<'_>, out: &mut Outputs) {
+        let observed = situation.observed;
         // While the Raft log is replayed, the state may show an earlier system identifier.
-        if !self.caught_up {
+        if !situation.is_caught_up {
             return;
         }
-        let is_ours = self.data.system_id().is_some() && self.data.system_id() == observed.state.system_id;
+        let is_ours = self.system_id().is_some() && self.system_id() == observed.state.system_id;
         if is_ours {
-            self.reinit.upstream_id = None;
-            self.record(|ledger| ledger.upstream_id = None);
+            self.replacement.system_id_agreed(out);
         }
         let timeline = observed.probe().and_then(|probe| probe.timeline);
         let is_agreed = is_ours && timeline.is_some() && timeline == observed.state.timeline();
@@ -42,20 +39,15 @@ impl Core {
                 .remote()
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
         if !observed.is_standby_leader() || is_rebuilt {
-            self.reinit.rebuilds = false;
-            self.reinit.upstream_id = None;
-            self.reinit.keeps_old &= self.reinit.is_pending;
-            self.record(|ledger| {
-                ledger.rebuilds = false;
-                ledger.keeps_old = false;
-            });
+            self.replacement.end_rebuild(out);
         }
     }
 
     /// The warning of a standby leader that can never follow the other cluster's primary.
-    pub(super) fn divergence_warning(&self, observed: &Observation) -> Option<String> {
+    pub(crate) fn upstream_warning(&self, situation: &Situation<'_>) -> Option<String> {
+        let observed = situation.observed;
         let remote = observed.chosen_remote()?;
-        let expected = self.expected_system_id(observed);
+        let expected = self.replacement.expected_system_id(observed);
         if let Some(expected) = expected.filter(|expected| *expected != remote.system_id) {
             return Some(format!(
                 "this standby cluster receives no WAL: upstream server {} (PostgreSQL {}) has system \
@@ -69,14 +61,15 @@ impl Core {
                 shell_word(&observed.config.name)
             ));
         }
-        let (why, is_unacknowledged) = self
-            .upstream_divergence(observed)
-            .filter(|_| !self.reinit.is_pending)?;
+        if self.replacement.is_requested() {
+            return None;
+        }
+        let (why, is_unacknowledged) = self.upstream_divergence(situation)?;
         if is_unacknowledged {
-            let when = if observed.state.pause.is_on() {
-                "after `matriarch resume`"
-            } else {
+            let when = if situation.policy.may_change_data {
                 "automatically"
+            } else {
+                "after `matriarch resume`"
             };
             return Some(format!(
                 "this standby cluster has WAL that a failover of the upstream cluster discarded: {why}. \
@@ -97,16 +90,17 @@ impl Core {
     }
 
     /// Why this standby leader cannot follow the upstream primary, and whether its own WAL may be discarded without consent.
-    pub(super) fn upstream_divergence(&self, observed: &Observation) -> Option<(String, bool)> {
+    pub(super) fn upstream_divergence(&self, situation: &Situation<'_>) -> Option<(String, bool)> {
+        let observed = situation.observed;
         let (section, remote) = observed.followed_cluster().zip(observed.remote())?;
-        if self.data.system_id() != Some(remote.system_id) {
+        if self.system_id() != Some(remote.system_id) {
             return None;
         }
-        let end = match self.process(observed) {
-            Process::Down => self.wal_end(observed)?,
+        let end = match situation.process {
+            Process::Down => self.wal_end(situation)?,
             _ => {
                 let probe = observed.probe()?;
-                let timeline = probe.timeline.max(self.postmaster.timeline(observed))?;
+                let timeline = probe.timeline.max(self.replay.timeline(observed))?;
                 WalEnd {
                     timeline,
                     lsn: probe.replayed?,
@@ -117,64 +111,75 @@ impl Core {
         let is_delayed =
             observed.effective.delays_replay() || config::delays_replay([&section.recovery]) == Some(true);
         let why = remote.divergence(end)?;
-        let is_permitted = observed.effective.remove_on_diverged_timelines != Some(false)
-            || observed.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;
+        let can_rewind = observed.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;
+        let is_permitted = can_rewind || observed.effective.remove_on_diverged_timelines != Some(false);
         let is_copy = observed.state.handover.role == ClusterRole::Standby && !is_delayed && is_permitted;
         Some((
             why,
-            is_copy && remote.never_acknowledged(end.timeline, self.data.fork),
+            is_copy && remote.never_acknowledged(end.timeline, self.facts().fork),
         ))
     }
 
     /// Replaces a standby leader's duty to follow by a rewind, where that needs no consent. As in any rebuild it keeps the lead, and the
     /// other members keep their data until it follows again.
-    pub(super) fn rewind_to_upstream(&self, observed: &Observation, agreed: &Duty) -> Option<Duty> {
+    pub(crate) fn rewind_to_upstream(
+        &self,
+        situation: &Situation<'_>,
+        running: Option<&Operation>,
+        agreed: &Duty,
+    ) -> Option<Duty> {
         let Duty::Follow(me) = agreed else {
             return None;
         };
-        if !observed.is_standby_leader() {
+        if !situation.observed.is_standby_leader() {
             return None;
         }
-        if let Some(Operation::Rewind { why, .. }) = self.operations.main() {
+        if let Some(Operation::Rewind { why, .. }) = running {
             return Some(Duty::Rewind(me.clone(), why.clone()));
         }
-        let is_ready = observed
-            .remote()
-            .is_some_and(|remote| remote.is_reachable && remote.rewind != RewindSource::NotYet);
-        let (why, is_unacknowledged) = self.upstream_divergence(observed)?;
-        (is_unacknowledged && is_ready && !self.leaves_alone(observed)).then(|| {
+        let remote = situation.observed.remote()?;
+        let is_ready = remote.is_reachable && remote.rewind != RewindSource::NotYet;
+        let (why, is_unacknowledged) = self.upstream_divergence(situation)?;
+        (is_unacknowledged && is_ready && situation.policy.may_change_data).then(|| {
             let why = format!("{why}; the upstream cluster never acknowledged that WAL");
             Duty::Rewind(me.clone(), why)
         })
     }
 
     /// Begins a rebuild when a standby leader's duty is to rewind, and withdraws it if that duty ends before the data was changed.
-    pub(super) fn watch_upstream_rewind(&mut self, observed: &Observation) {
-        if !observed.is_standby_leader() {
+    pub(crate) fn follow_duty(
+        &mut self,
+        situation: &Situation<'_>,
+        running: Option<&Operation>,
+        duty: &Duty,
+    ) {
+        if !situation.observed.is_standby_leader() {
             return;
         }
-        let is_rewinding = matches!(self.operations.main(), Some(Operation::Rewind { .. }));
-        let is_running = self.operations.is_idle() && matches!(self.process(observed), Process::Up(Some(_)));
-        match self.duty {
-            Duty::Rewind(..) if !is_rewinding => self.reinit.rebuilds = true,
-            Duty::Follow(_) if is_running => self.reinit.rebuilds &= self.ledger.rebuilds,
+        let is_rewinding = matches!(running, Some(Operation::Rewind { .. }));
+        let is_running = situation.is_idle && matches!(situation.process, Process::Up(Some(_)));
+        match duty {
+            Duty::Rewind(..) if !is_rewinding => self.replacement.set_rebuilds(true),
+            Duty::Follow(_) if is_running && !situation.ledger.rebuilds => {
+                self.replacement.set_rebuilds(false)
+            }
             _ => {}
         }
     }
 
     /// How far the rebuild of a standby cluster has come, on its leader.
-    pub(super) fn rebuild_phase(&self, observed: &Observation) -> Option<Rebuild> {
+    pub(crate) fn rebuild_phase(&self, observed: &Observation) -> Option<Rebuild> {
         let local = observed.probe().and_then(|probe| probe.timeline);
         let remote = observed.remote().filter(|remote| remote.is_primary);
         // A cluster that follows through the archive alone has no server to compare with.
         let is_current = observed.follows_archive() || remote.map(|remote| remote.end.timeline) == local;
-        let follows = !self.reinit.is_pending && local.is_some() && is_current;
+        let follows = !self.replacement.is_requested() && local.is_some() && is_current;
         let phase = if follows {
             Rebuild::Following
         } else {
             Rebuild::Copying
         };
-        self.reinit.rebuilds.then_some(phase)
+        self.replacement.rebuilds().then_some(phase)
     }
 }
 

@@ -11,6 +11,7 @@
 //! reason and recovers by itself. The disk is checked beside the loop, one check at a time: a disk that does not answer
 //! blocks one thread, and counts as unusable.
 
+use super::outputs::Outputs;
 use crate::backoff::Backoff;
 use crate::cluster::{Failure, Moment, transient};
 use crate::decide::backoff::PromotionBackoff;
@@ -57,15 +58,13 @@ pub struct DiskCheck {
     pub tablespaces: Vec<Tablespace>,
 }
 
-/// Results of the fitness checks.
+/// Whether PostgreSQL may be started and promoted.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct Readiness {
     /// Time without promotion after a failed one.
-    pub(super) promotion_backoff: PromotionBackoff,
-    /// The tablespaces found by the last check.
-    pub(super) tablespaces: Vec<Tablespace>,
-    /// The last check found the disk full of WAL that is not archived.
-    pub(super) is_full_of_wal: bool,
+    promotion_backoff: PromotionBackoff,
+    tablespaces: Vec<Tablespace>,
+    is_full_of_wal: bool,
     postmaster: Option<i32>,
     /// Whether this node is stopping the postmaster, so that its end is expected.
     ours: bool,
@@ -83,7 +82,7 @@ pub(super) struct Health {
     has_overlapped: bool,
 }
 
-impl Health {
+impl Readiness {
     /// Records which postmaster runs, whether this node is stopping it, and how the last one ended; returns whether one has
     /// just ended unexpectedly.
     pub(super) fn saw(&mut self, postmaster: Option<i32>, ours: bool, exit: &str, now: Moment) -> bool {
@@ -150,8 +149,52 @@ impl Health {
         })
     }
 
-    /// Applies the result of a disk check; returns whether it is news.
-    pub(super) fn checked(&mut self, found: Result<(), Failure>, now: Moment) -> bool {
+    /// Applies the result of a disk check, and logs a change.
+    pub(super) fn disk_checked(&mut self, check: DiskCheck, now: Moment, out: &mut Outputs) {
+        self.tablespaces = check.tablespaces;
+        self.is_full_of_wal = check.is_full_of_wal;
+        let found = check
+            .fault
+            .as_ref()
+            .map_or(Ok(()), |why| Err(Failure::transient(why)));
+        if self.checked(found, now) {
+            match check.fault {
+                Some(why) => out.warn(why),
+                None => out.info("the disk is usable again"),
+            }
+        }
+    }
+
+    /// The tablespaces found by the last check.
+    pub(super) fn tablespaces(&self) -> &[Tablespace] {
+        &self.tablespaces
+    }
+
+    /// Whether the last check found the disk full of WAL that is not archived.
+    pub(super) fn is_full_of_wal(&self) -> bool {
+        self.is_full_of_wal
+    }
+
+    pub(super) fn promotion_failed(&mut self, why: String, now: Moment) {
+        self.promotion_backoff.failed(why, now);
+    }
+
+    pub(super) fn promotion_declined(&mut self, why: String, until: Moment) {
+        self.promotion_backoff.declined(why, until);
+    }
+
+    pub(super) fn promotion_succeeded(&mut self) {
+        self.promotion_backoff.succeeded();
+    }
+
+    /// Why this node may not be promoted.
+    pub(super) fn why_unpromotable(&self, now: Moment) -> Option<String> {
+        self.stuck(now)
+            .or_else(|| self.promotion_backoff.why(now).map(str::to_owned))
+    }
+
+    /// Returns whether the result is news.
+    fn checked(&mut self, found: Result<(), Failure>, now: Moment) -> bool {
         self.checking = None;
         let is_news = match &found {
             Err(_) => self.disk.as_ref() != Some(&found),
@@ -214,47 +257,47 @@ mod tests {
         Moment(1_000_000 + ms)
     }
 
-    fn run_once(health: &mut Health, pid: i32, ours: bool, ms: u64) {
-        health.saw(Some(pid), false, "", at(ms));
-        health.saw(Some(pid), ours, "", at(ms + 10));
-        health.saw(None, false, "was killed by signal 6", at(ms + 20));
-        health.update(Path::new("/srv/pg"), at(ms + 20));
-        health.checked(Ok(()), at(ms + 30));
+    fn run_once(readiness: &mut Readiness, pid: i32, ours: bool, ms: u64) {
+        readiness.saw(Some(pid), false, "", at(ms));
+        readiness.saw(Some(pid), ours, "", at(ms + 10));
+        readiness.saw(None, false, "was killed by signal 6", at(ms + 20));
+        readiness.update(Path::new("/srv/pg"), at(ms + 20));
+        readiness.checked(Ok(()), at(ms + 30));
     }
 
     #[test]
     fn a_fault_found_while_the_data_is_moved_is_checked_again_at_once() {
         let missing = || Err(transient!("a tablespace is missing"));
         for check_ends_first in [true, false] {
-            let mut health = Health::default();
-            health.update(Path::new("/"), at(0));
+            let mut readiness = Readiness::default();
+            readiness.update(Path::new("/"), at(0));
             if check_ends_first {
-                health.checked(missing(), at(10));
-                health.data_moved(at(20));
+                readiness.checked(missing(), at(10));
+                readiness.data_moved(at(20));
             } else {
-                health.data_moved(at(10));
-                health.checked(missing(), at(20));
+                readiness.data_moved(at(10));
+                readiness.checked(missing(), at(20));
             }
-            assert_eq!(health.update(Path::new("/"), at(20)), Some(DiskUse::Rejoin));
-            health.checked(missing(), at(30));
-            assert_eq!(health.update(Path::new("/"), at(40)), None);
+            assert_eq!(readiness.update(Path::new("/"), at(20)), Some(DiskUse::Rejoin));
+            readiness.checked(missing(), at(30));
+            assert_eq!(readiness.update(Path::new("/"), at(40)), None);
         }
     }
 
     #[test]
     fn three_crashes_within_a_minute_make_the_node_ineligible() {
-        let mut health = Health::default();
-        run_once(&mut health, 1, false, 0);
-        run_once(&mut health, 2, false, 1_000);
-        assert_eq!(health.stuck(at(2_000)), None);
-        run_once(&mut health, 3, false, 2_000);
-        let why = health.stuck(at(2_100)).unwrap();
+        let mut readiness = Readiness::default();
+        run_once(&mut readiness, 1, false, 0);
+        run_once(&mut readiness, 2, false, 1_000);
+        assert_eq!(readiness.stuck(at(2_000)), None);
+        run_once(&mut readiness, 3, false, 2_000);
+        let why = readiness.stuck(at(2_100)).unwrap();
         assert_eq!(
             why,
             "PostgreSQL exited unexpectedly 3 times within a minute (the last time, it was killed by signal 6)"
         );
         assert_eq!(
-            health.stuck(at(2_000 + CRASH_BACKOFF.first_ms + 100)),
+            readiness.stuck(at(2_000 + CRASH_BACKOFF.first_ms + 100)),
             None,
             "it is tried again"
         );
@@ -263,28 +306,28 @@ mod tests {
             (5, 50_000, CRASH_BACKOFF.max_ms),
             (6, 51_000, CRASH_BACKOFF.max_ms),
         ] {
-            run_once(&mut health, pid, false, ms);
+            run_once(&mut readiness, pid, false, ms);
             // `run_once` ends it a moment later.
             assert!(
-                health.stuck(at(ms + backoff_ms - 1)).is_some(),
+                readiness.stuck(at(ms + backoff_ms - 1)).is_some(),
                 "and spared longer"
             );
-            assert_eq!(health.stuck(at(ms + backoff_ms + 100)), None);
+            assert_eq!(readiness.stuck(at(ms + backoff_ms + 100)), None);
         }
-        run_once(&mut health, 7, false, 150_000);
-        assert_eq!(health.stuck(at(150_100)), None, "old ends are forgotten");
+        run_once(&mut readiness, 7, false, 150_000);
+        assert_eq!(readiness.stuck(at(150_100)), None, "old ends are forgotten");
     }
 
     #[test]
     fn requested_stops_do_not_count_as_crashes() {
-        let mut health = Health::default();
+        let mut readiness = Readiness::default();
         for pid in 1..9 {
-            run_once(&mut health, pid, true, u64::try_from(pid).unwrap() * 1_000);
+            run_once(&mut readiness, pid, true, u64::try_from(pid).unwrap() * 1_000);
         }
-        assert_eq!(health.stuck(at(9_000)), None);
-        run_once(&mut health, 9, false, 9_000);
+        assert_eq!(readiness.stuck(at(9_000)), None);
+        run_once(&mut readiness, 9, false, 9_000);
         assert_eq!(
-            health.ends.len(),
+            readiness.ends.len(),
             1,
             "what was said of one postmaster is not said of the next"
         );
@@ -292,73 +335,79 @@ mod tests {
 
     #[test]
     fn the_disk_check_is_repeated_and_awaited_after_postgresql_exits() {
-        let mut health = Health::default();
-        assert_eq!(health.update(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
-        assert!(!health.is_known(at(CHECK_WAIT_MS)));
+        let mut readiness = Readiness::default();
+        assert_eq!(
+            readiness.update(Path::new("/srv/pg"), at(0)),
+            Some(DiskUse::Start)
+        );
+        assert!(!readiness.is_known(at(CHECK_WAIT_MS)));
         assert!(
-            health.is_known(at(CHECK_WAIT_MS + 1)),
+            readiness.is_known(at(CHECK_WAIT_MS + 1)),
             "nothing waits for it any longer"
         );
-        health.checked(Ok(()), at(10));
-        assert!(health.is_known(at(10)) && health.stuck(at(10)).is_none());
+        readiness.checked(Ok(()), at(10));
+        assert!(readiness.is_known(at(10)) && readiness.stuck(at(10)).is_none());
         assert_eq!(
-            health.update(Path::new("/srv/pg"), at(500_000)),
+            readiness.update(Path::new("/srv/pg"), at(500_000)),
             None,
             "no checks without end"
         );
-        health.saw(Some(1), false, "", at(600_000));
+        readiness.saw(Some(1), false, "", at(600_000));
         assert_eq!(
-            health.update(Path::new("/srv/pg"), at(600_000 + CHECK_INTERVAL_MS)),
+            readiness.update(Path::new("/srv/pg"), at(600_000 + CHECK_INTERVAL_MS)),
             Some(DiskUse::KeepRunning)
         );
-        health.checked(Ok(()), at(603_000));
-        health.saw(None, false, "", at(603_010));
-        assert!(!health.is_known(at(603_010)));
+        readiness.checked(Ok(()), at(603_000));
+        readiness.saw(None, false, "", at(603_010));
+        assert!(!readiness.is_known(at(603_010)));
         assert_eq!(
-            health.update(Path::new("/srv/pg"), at(603_010)),
+            readiness.update(Path::new("/srv/pg"), at(603_010)),
             Some(DiskUse::Start)
         );
     }
 
     #[test]
     fn an_unusable_disk_is_rechecked_until_it_is_usable() {
-        let mut health = Health::default();
-        assert!(health.checked(Err(transient!("the disk is full")), at(0)));
-        assert_eq!(health.stuck(at(0)).as_deref(), Some("the disk is full"));
-        assert_eq!(health.update(Path::new("/"), at(RECHECK_MS - 1)), None);
-        health.doubt(at(100));
+        let mut readiness = Readiness::default();
+        assert!(readiness.checked(Err(transient!("the disk is full")), at(0)));
+        assert_eq!(readiness.stuck(at(0)).as_deref(), Some("the disk is full"));
+        assert_eq!(readiness.update(Path::new("/"), at(RECHECK_MS - 1)), None);
+        readiness.doubt(at(100));
         assert_eq!(
-            health.stuck(at(100)).as_deref(),
+            readiness.stuck(at(100)).as_deref(),
             Some("the disk is full"),
             "bad news stay until better"
         );
-        assert_eq!(health.update(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
-        assert!(health.checked(Ok(()), at(200)));
-        assert_eq!(health.stuck(at(200)), None);
+        assert_eq!(readiness.update(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
+        assert!(readiness.checked(Ok(()), at(200)));
+        assert_eq!(readiness.stuck(at(200)), None);
     }
 
     #[test]
     fn a_disk_that_does_not_answer_is_unusable_until_it_does() {
-        let mut health = Health::default();
-        assert_eq!(health.update(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
-        assert_eq!(health.update(Path::new("/srv/pg"), at(HUNG_MS)), None);
-        assert_eq!(health.stuck(at(HUNG_MS)), None);
-        assert_eq!(health.update(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
+        let mut readiness = Readiness::default();
         assert_eq!(
-            health.stuck(at(HUNG_MS + 1)).as_deref(),
+            readiness.update(Path::new("/srv/pg"), at(0)),
+            Some(DiskUse::Start)
+        );
+        assert_eq!(readiness.update(Path::new("/srv/pg"), at(HUNG_MS)), None);
+        assert_eq!(readiness.stuck(at(HUNG_MS)), None);
+        assert_eq!(readiness.update(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
+        assert_eq!(
+            readiness.stuck(at(HUNG_MS + 1)).as_deref(),
             Some("the file system of /srv/pg is not responding")
         );
-        health.checked(Ok(()), at(20_000));
-        assert_eq!(health.stuck(at(20_000)), None);
+        readiness.checked(Ok(()), at(20_000));
+        assert_eq!(readiness.stuck(at(20_000)), None);
     }
 
     #[test]
     fn a_primary_steps_down_only_if_the_disk_stays_full() {
-        let mut health = Health::default();
-        health.saw(Some(1), false, "", at(0));
-        health.checked(Err(transient!("the disk is full")), at(0));
-        assert_eq!(health.lasting_fault(), None);
-        health.checked(Err(transient!("the disk is full")), at(CHECK_INTERVAL_MS));
-        assert!(health.lasting_fault().is_some());
+        let mut readiness = Readiness::default();
+        readiness.saw(Some(1), false, "", at(0));
+        readiness.checked(Err(transient!("the disk is full")), at(0));
+        assert_eq!(readiness.lasting_fault(), None);
+        readiness.checked(Err(transient!("the disk is full")), at(CHECK_INTERVAL_MS));
+        assert!(readiness.lasting_fault().is_some());
     }
 }

@@ -1,8 +1,8 @@
 //! Has every PgBouncer paused between the preparation of a planned stop and the closing of the gate (`docs/design.md`, "Pooling").
 
-use super::Core;
-use super::observation::{Observation, STALE_MS};
-use crate::cluster::{Epoch, MemberName, Moment, Revision};
+use crate::cluster::{MemberName, Moment, Revision};
+use crate::node::observation::{Observation, STALE_MS};
+use crate::node::outputs::Outputs;
 
 /// How long the primary waits for the pause, ms. All clients of a PgBouncer wait for its longest transaction meanwhile. On a busy
 /// machine, a member may need two seconds before it can send `PAUSE`.
@@ -28,42 +28,30 @@ impl PreparedStop {
     pub(super) fn pause_request(&self) -> Option<Revision> {
         self.pause.map(|request| request.id)
     }
-}
 
-impl Core {
-    /// Records that a stop is prepared, and requests the pause if any member has a PgBouncer.
-    pub(super) fn on_prepared(&mut self, epoch: Epoch, observed: &Observation) {
+    /// Requests the pause if any member has a PgBouncer.
+    pub(super) fn new(observed: &Observation) -> Self {
         let id = observed.state.revision;
         let pause = unpaused(observed, id).next().map(|_| PauseRequest {
             id,
             deadline: Some(observed.now.plus(PAUSE_WAIT_MS)),
         });
-        if let Some(primary) = self.role.in_epoch(epoch) {
-            primary.prepared_stop = Some(PreparedStop { pause });
-        }
+        Self { pause }
     }
 
     /// Ends the wait, and withdraws the request when the stop has begun.
-    pub(super) fn watch_pause_request(&mut self, observed: &Observation) {
-        let is_serving = self.is_serving();
-        let Some(stop) = self
-            .role
-            .primary_mut()
-            .and_then(|primary| primary.prepared_stop.as_mut())
-        else {
-            return;
-        };
+    pub(super) fn update(&mut self, is_serving: bool, observed: &Observation, out: &mut Outputs) {
         if !is_serving {
-            stop.pause = None;
+            self.pause = None;
         }
-        let Some(request) = &mut stop.pause else {
+        let Some(request) = &mut self.pause else {
             return;
         };
         let late: Vec<&str> = unpaused(observed, request.id).map(MemberName::as_str).collect();
         if late.is_empty() {
             request.deadline = None;
         } else if request.deadline.take_if(|at| observed.now >= *at).is_some() {
-            self.actions.warn(format!(
+            out.warn(format!(
                 "PgBouncer of {} has not paused within {PAUSE_WAIT_MS} ms; its open transactions may be \
                  terminated",
                 late.join(", ")
@@ -71,10 +59,9 @@ impl Core {
         }
     }
 
-    /// Whether the planned stop of the primary may begin.
-    pub(super) fn may_stop(&self) -> bool {
-        let stop = self.role.prepared_stop();
-        stop.is_some_and(|stop| stop.pause.is_none_or(|request| request.deadline.is_none()))
+    /// Whether the wait is over.
+    pub(super) fn may_begin(&self) -> bool {
+        self.pause.is_none_or(|request| request.deadline.is_none())
     }
 }
 
