@@ -12,11 +12,14 @@
 //!                   ^                                                                               |
 //!   node:    core::node::report                                        node::machine, core::cluster::apply
 //!                   ^                                                                               |
-//!            core::node::finish <-- node::operations <-- core::node::{next, begin} <-- core::node::duty_rules
+//!            core::node::finish <-- node::operations <-- core::node::{begin, next} <-- core::node::duty_rules
 //! ```
 //!
 //! `core::node` and `core::leader` are state machines: they take observations and return actions, and use no clock, file, socket or task.
 //! `node::driver` and `leader::driver` carry the actions out. The simulator drives the same state machines.
+//!
+//! The node consists of parts with private state, such as its `copy` of the data. `core::node::pass` calls them in a stated order, and
+//! each sees the others through a `Situation`, whose `Policy` says what a pause or an adoption permits.
 //!
 //! # Three paths through the code
 //!
@@ -32,17 +35,17 @@
 //! The rejoin of the former primary:
 //!
 //! 1. `node::operations::upkeep::{inspect, read_end}`: the node reads where its WAL ends.
-//! 2. `core::decide::rejoin`: that is after the fork, so its duty is `Rewind`. `core::node::next::rewind` may require a clone instead.
-//! 3. `core::node::begin::replace_data`: the ledger records the rewind and a new incarnation.
+//! 2. `core::decide::rejoin`: that is after the fork, so its duty is `Rewind`. `core::node::copy::replacement` may give the data up instead.
+//! 3. `DataCopy::begin_replacement`: the ledger records the rewind and a new incarnation.
 //! 4. `node::operations::rewind`, `postgres::datadir::rewind`: the diverged WAL is saved, and pg_rewind runs.
 //! 5. `node::operations::follow::start`, `core::decide::sync`: the standby starts, and enters the quorum.
 //!
 //! A restore of the cluster, whose phases `core::procedure::restore` advances:
 //!
 //! 1. `cli::commands::restore`, `api::requests`, `leader::requests`, `core::procedure::backup::request`: the procedure starts.
-//! 2. `core::procedure::backup::duty`, `node::backup::jobs`, `postgres::backup::copy`: one member restores and recovers a copy.
+//! 2. `Core::jobs`, `node::backup::jobs`, `postgres::backup::copy`: one member restores and recovers a copy.
 //! 3. `node::operations::cutover`: after the operator's request, the primary stops with all of its WAL archived, and the entry is committed.
-//! 4. `core::node::restore`, `node::operations::restore::move_data`, `postgres::datadir::restore_dir`: that member installs the copy.
+//! 4. `core::node::copy::restore`, `node::operations::restore::move_data`, `postgres::datadir::restore_dir`: that member installs the copy.
 //! 5. `node::operations::restart`: it starts as the primary, and the others rejoin as above.
 //!
 //! # Layout
@@ -60,7 +63,7 @@
 //! | `hold` | the library that PostgreSQL's sessions load, so that a canceled commit keeps waiting | `postgres::commit_hold` embeds and installs it |
 //! | `core/cluster` | the data that nodes agree on and exchange | the agreed `state`, a `report`, a log entry (`command`) |
 //! | `core/decide` | decision logic | the failover `rules`, an `impaired` primary, the synchronous set (`sync`), the WAL `archive`, margins (`lease`) |
-//! | `core/node` | the state machine of every node | `duty_rules`, `self_tests`, `standby_stall`, `crashes_and_disk`, scenarios (`testdata`) |
+//! | `core/node` | the state machine of every node | the order of a step (`pass`), `duty_rules`, the `copy` of the data, `self_tests`, scenarios (`testdata`) |
 //! | `core/leader` | the state machine of the Raft leader | leases (`reports`), `switchover`, `membership` |
 //! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
 //! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |

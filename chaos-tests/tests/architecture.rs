@@ -169,6 +169,21 @@ fn check_layers(folder: &str, layers: &str) {
 }
 
 #[test]
+fn only_four_files_change_the_parts_of_the_node() {
+    let mut changing = Vec::new();
+    let mut is_in_core = false;
+    for (file, _, line) in code_lines("src/core/node") {
+        is_in_core = line == "impl Core {" || (is_in_core && line != "}");
+        if is_in_core && line.contains("&mut self") && !file.ends_with("node/mod.rs") {
+            changing.push(file.replace("src/core/node/", ""));
+        }
+    }
+    changing.sort();
+    changing.dedup();
+    assert_eq!(changing, ["begin.rs", "events.rs", "finish.rs", "pass.rs"]);
+}
+
+#[test]
 fn errors_are_types() {
     // The signature of a trait of the Raft crate, whose text goes to the peer.
     let is_exempt = |line: &str| line.contains("fn admits(");

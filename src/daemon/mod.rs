@@ -605,7 +605,7 @@ async fn live(
         poke: poked,
         report,
         urgent,
-        orders: asked,
+        requests: asked,
         proxy,
         proxy_lives,
         proxy_pid,

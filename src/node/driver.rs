@@ -107,7 +107,7 @@ pub struct NodeParts {
     /// Incremented when the report must be sent at once.
     pub urgent: watch::Sender<u64>,
     /// Requests of operators to this node.
-    pub orders: mpsc::Receiver<PendingRequest>,
+    pub requests: mpsc::Receiver<PendingRequest>,
     /// Status of the built-in proxy, if there is one.
     pub proxy: watch::Receiver<Option<ProxyStatus>>,
     /// Whether the proxy runs and listens.
@@ -280,7 +280,7 @@ impl Driver {
                 Ok(()) = self.parts.poke.changed() => Event::ReportRequested,
                 Ok(()) = self.inputs.renewal.changed() => self.renew(),
                 Some(event) = self.inputs.results.recv() => event,
-                Some(pending) = self.parts.orders.recv() => self.handle_request(pending),
+                Some(pending) = self.parts.requests.recv() => self.handle_request(pending),
                 event = ended(&mut self.jobs) => event,
                 _ = &mut stop, if !is_stopping => {
                     is_stopping = true;
@@ -338,6 +338,15 @@ impl Driver {
                     Outcome::Exit => return Ok(true),
                 }
             }
+            let report = self.parts.report.subscribe().latest();
+            let jobs = core.jobs(&observed.state);
+            self.backups.update(
+                self.parts.ops.as_ref(),
+                &observed,
+                &report,
+                self.monitor.generation(),
+                jobs,
+            );
         }
         Ok(false)
     }
@@ -672,8 +681,6 @@ impl Driver {
         }
         parts.report.send_replace(report.clone());
         self.archive.update(parts.ops.as_ref(), observed, &report);
-        self.backups
-            .update(parts.ops.as_ref(), observed, &report, self.monitor.generation());
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }

@@ -324,7 +324,7 @@ impl Handshake {
             move_error: None,
             fixed: None,
             began: clock::now(),
-            is_leaving: false,
+            departure: Default::default(),
             is_suspect: false,
         };
         relay.begin(connection.answer, self.client.inbox).ok()?;

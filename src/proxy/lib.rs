@@ -84,6 +84,7 @@ mod cancel;
 mod client;
 mod commit_proof;
 mod control;
+pub mod departure;
 mod error;
 mod first_packet;
 mod hba;

@@ -11,6 +11,7 @@
 //! A read that does not fill the buffer has emptied the socket, so a query costs two waits, two reads and two writes.
 
 use super::authentication::Identity;
+use super::departure::Departure;
 use super::moving::{self, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
 use super::server::ServerConnection;
 use super::session::{Fixed, Forward, Insertion, SessionTracker, with_insertions};
@@ -43,9 +44,6 @@ const STARTUP_BUFFER: usize = 2 << 10;
 const LOST_PACKETS: u8 = 6;
 /// The same for a server that is [suspect](ServerConnection::is_suspect); they take 3 s.
 const LOST_PACKETS_OF_SUSPECT: u8 = 4;
-
-/// While its address is leaving, a session is not ended before this age, ms. A client that connects for each query gets its result.
-const NEW_SESSION_MS: u64 = 100;
 
 thread_local! {
     pub(super) static SHARED: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER].into_boxed_slice());
@@ -92,8 +90,7 @@ pub(crate) struct Relay {
     pub(crate) fixed: Option<Fixed>,
     /// When the login ended.
     pub(crate) began: Moment,
-    /// Its address is leaving this machine, so it ends as soon as it is idle.
-    pub(crate) is_leaving: bool,
+    pub(crate) departure: Departure,
     /// Its server was [suspect](ServerConnection::is_suspect) at the last change of routes.
     pub(crate) is_suspect: bool,
 }
@@ -120,7 +117,7 @@ impl Future for Relay {
             match (down, relay.forward_to_server(context)) {
                 (_, Poll::Ready(Err(end))) => return Poll::Ready(end),
                 (Poll::Pending, Poll::Pending)
-                    if relay.is_leaving && relay.is_quiet() && relay.tracker.is_idle() =>
+                    if relay.departure.ends_when_idle() && relay.is_quiet() && relay.tracker.is_idle() =>
                 {
                     return Poll::Ready(End::Stopping);
                 }
@@ -156,6 +153,9 @@ impl Relay {
     /// Passes the client's bytes to the tracker.
     fn track_client(&mut self, bytes: &[u8]) -> Result<Vec<Insertion>, End> {
         self.note_delivery();
+        if !bytes.is_empty() {
+            self.departure.note_request();
+        }
         self.tracker.frontend(bytes).map_err(|_| End::ProtocolViolation)
     }
 
@@ -184,10 +184,11 @@ impl Relay {
         if self.registration.signal.has_lost_address() && self.depends_on_virtual_ip() {
             return Some(End::Stopping);
         }
-        self.is_leaving = self.proxy.options.latest().leaving.is_some_and(|address| {
-            self.client.stream.local_address() == Some(address)
-                && clock::now().since(self.began) >= NEW_SESSION_MS
-        });
+        let leaving = self.proxy.options.latest().leaving;
+        let is_leaving = leaving.is_some() && leaving == self.client.stream.local_address();
+        if self.departure.update(is_leaving, self.began, clock::now()) {
+            return Some(End::Stopping);
+        }
         let stopping = self.proxy.stopping.latest();
         match self.suspension {
             Some(Suspension::Move(..)) => return stopping.map(|_| End::Stopping),
@@ -221,11 +222,9 @@ impl Relay {
                 return Some(self.end_of_server());
             }
         }
-        if let Some(identity) = self
-            .client
-            .identity
-            .as_ref()
-            .filter(|_| self.server.epoch.is_some() && self.tracker.is_ready())
+        if let Some(identity) = self.client.identity.as_ref()
+            && self.server.epoch.is_some()
+            && self.tracker.is_ready()
         {
             superuser::prepare_switchover(&self.proxy, &identity.startup.database);
         }
@@ -308,11 +307,10 @@ impl Relay {
             self.fixed = None;
             return false;
         };
-        let Some(session) = self
-            .movable()
-            .ok()
-            .filter(|_| self.is_quiet() && !self.has_terminated())
-        else {
+        if !self.is_quiet() || self.has_terminated() {
+            return false;
+        }
+        let Ok(session) = self.movable() else {
             return false;
         };
         let (has_request, demand) = watch::channel(!self.inbox.is_empty());

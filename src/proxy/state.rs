@@ -412,9 +412,10 @@ impl ProxyState {
 
     /// Lets the sessions notice that their address is leaving, again and again while new ones are spared.
     pub(crate) async fn leave(self: Arc<Self>) {
-        for _ in 0..8 {
+        const EVERY_MS: u64 = 20;
+        for _ in 0..super::departure::DEPARTURE_MS / EVERY_MS {
             self.notify(|_| true);
-            tokio::time::sleep(std::time::Duration::from_millis(40)).await;
+            tokio::time::sleep(std::time::Duration::from_millis(EVERY_MS)).await;
         }
     }
 

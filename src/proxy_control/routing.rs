@@ -64,8 +64,10 @@ pub(super) fn options(
         owner: local.owner,
     });
     // Unless the section names a CA, servers are verified with that of the node's own connections to them.
-    let is_unset = section.sslrootcert.is_none();
-    let inherited = postgres.filter(|_| is_unset).and_then(PostgresConfig::server_ca);
+    let inherited = match section.sslrootcert {
+        Some(_) => None,
+        None => postgres.and_then(PostgresConfig::server_ca),
+    };
     ProxyOptions {
         rw: section.rw.clone(),
         ro: section.ro.clone(),
@@ -170,8 +172,10 @@ pub(super) fn lease(facts: &Facts) -> Lease {
 pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u64>) -> Routes {
     let state = &facts.state;
     let info = |name: &MemberName| {
-        let there = state.member(name).filter(|_| !state.is_removed(name));
-        there.map(|member| &member.info)
+        if state.is_removed(name) {
+            return None;
+        }
+        state.member(name).map(|member| &member.info)
     };
     let endpoint = |name: &MemberName| info(name).and_then(|info| info.postgres.clone());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);

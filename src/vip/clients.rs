@@ -123,7 +123,9 @@ impl Clients {
             );
         }
         loop {
-            if let Some(segments) = segments.filter(|_| !inherited.is_empty()) {
+            if let Some(segments) = segments
+                && !inherited.is_empty()
+            {
                 shared.lock().waking.append(&mut inherited);
                 waker.replace(tokio::spawn(wake(segments.clone(), shared.clone())).into());
             }

@@ -11,6 +11,7 @@ use crate::tcp::{connections, handshakes};
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{Facts, PeerMessage};
 use matriarch_core::decide::vip::successors;
+use matriarch_proxy::departure::{DEPARTURE_MS, DRAIN_MS};
 use matriarch_raft::Group;
 use matriarch_watch::Latest;
 use std::net::IpAddr;
@@ -20,8 +21,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long transactions may take to end. New connections wait meanwhile.
-const DRAIN: Duration = Duration::from_millis(350);
 /// How long the address stays for a successor to take it.
 const OFFER: Duration = Duration::from_millis(500);
 /// How long a primary serves on afterward. All clients log in again at once, and would otherwise wait for both changes in a row.
@@ -74,16 +73,9 @@ impl Handover {
             );
         });
         self.leaving.send_replace(Some(self.address));
-        let open = async || connections::at_address(self.address).await.unwrap_or_default();
-        let drained = async {
-            while !open().await.is_empty() {
-                sleep(POLL).await;
-            }
-        };
-        let _ = timeout(DRAIN, drained).await;
-        if let Err(why) = connections::reset(open().await).await {
-            warn_of_failed_reset(self.address, &why);
-        }
+        // The proxy ends its own sessions at that time, except those that have only just begun.
+        self.drain(DRAIN_MS, &self.proxy_ports()).await;
+        self.drain(DEPARTURE_MS - DRAIN_MS, &[]).await;
         self.other_holder.mark_unchanged();
         self.withdraw();
         let _ = timeout(OFFER, self.offer()).await;
@@ -92,6 +84,38 @@ impl Handover {
             && matches!(timeout(OFFER, self.hold.changed()).await, Ok(Ok(())))
         {}
         tokio::task::spawn_blocking(|| drop(unanswered));
+    }
+
+    /// Waits for the connections to end. Those that remain are reset, unless they are to a `spared` port.
+    async fn drain(&self, limit_ms: u64, spared: &[u16]) {
+        let open = async || connections::at_address(self.address).await.unwrap_or_default();
+        let drained = async {
+            // A handshake that was answered just before is not listed yet.
+            sleep(POLL).await;
+            while !open().await.is_empty() {
+                sleep(POLL).await;
+            }
+        };
+        let _ = timeout(Duration::from_millis(limit_ms), drained).await;
+        let mut remaining = open().await;
+        remaining.retain(|one| !spared.contains(&one.local.port()));
+        if let Err(why) = connections::reset(remaining).await {
+            warn_of_failed_reset(self.address, &why);
+        }
+    }
+
+    fn proxy_ports(&self) -> Vec<u16> {
+        let Some(facts) = self.facts.latest() else {
+            return Vec::new();
+        };
+        let read_write = facts.report.proxy.as_ref().map(|proxy| proxy.port);
+        let read_only = facts
+            .report
+            .monitoring
+            .access
+            .as_ref()
+            .and_then(|access| access.read_only_port);
+        read_write.into_iter().chain(read_only).collect()
     }
 
     fn withdraw(&self) {

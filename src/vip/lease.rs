@@ -38,7 +38,7 @@ impl VipLease {
         // A restarted daemon must renew the address before it expires, so the time until it finds its proxy is no failure.
         let is_starting = !inner.has_run && matches!(hold, Hold::Unknown | Hold::Here);
         inner.has_run |= proxy_runs;
-        if !proxy_runs && !is_starting || hold == Hold::Trouble {
+        if !proxy_runs && !is_starting || hold == Hold::Failed {
             inner.failed_at = Some(now);
         }
         inner.wants = proxy_runs && inner.failed_at.is_none_or(|at| now.since(at) >= STABLE_MS);
@@ -123,7 +123,7 @@ mod tests {
             (update(true, Hold::Elsewhere, 1_040), vip_lease.until()),
             (VipStatus::Eligible, Moment(0))
         );
-        assert_eq!(update(true, Hold::Trouble, 1_050), VipStatus::No);
+        assert_eq!(update(true, Hold::Failed, 1_050), VipStatus::No);
     }
 
     #[test]

@@ -83,7 +83,7 @@ pub enum Hold {
     /// The kernel does not have it.
     Elsewhere,
     /// The kernel cannot be queried, or refuses.
-    Trouble,
+    Failed,
 }
 
 /// Whether this node serves clients as the primary: its gate is open and fencing is not about to begin.
@@ -285,7 +285,7 @@ impl VipManager {
         match listed.await {
             Ok(true) => Hold::Here,
             Ok(false) => Hold::Elsewhere,
-            Err(_) => Hold::Trouble,
+            Err(_) => Hold::Failed,
         }
     }
 
@@ -303,7 +303,7 @@ impl VipManager {
         match self.held {
             Some(true) => Hold::Here,
             Some(false) => Hold::Elsewhere,
-            None => Hold::Trouble,
+            None => Hold::Failed,
         }
     }
 

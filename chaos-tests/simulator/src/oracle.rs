@@ -163,8 +163,11 @@ fn check_no_stale_reads(world: &mut World, n: usize, epoch: Epoch) {
     let answers =
         |m: &usize| *m != n && world.nodes[*m].pg.proc == Proc::Primary && !world.oracle.was_stalled[*m];
     let is_excused = world.oracle.paused || super::settings_of(&world.agreed().config).fence_after_ms > 0;
+    // This server is the former primary itself: its start was stalled, and ends before its guard runs again.
+    let is_late = world.oracle.was_stalled[n] && epoch < world.agreed().epoch;
     if let Some(other) = (0..world.nodes.len()).find(answers)
         && !is_excused
+        && !is_late
     {
         world.break_promise(format!(
             "P1: {n} accepts writes in epoch {epoch} while {other} still answers reads"
@@ -254,10 +257,12 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
     let known = world.oracle.must_survive.iter().filter(|(_, of)| **of <= epoch);
     let lost: Vec<u64> = known.map(|(id, _)| *id).filter(|id| !log.contains(id)).collect();
     // A standby cluster discards WAL on this claim.
-    let vouched = world.nodes[n]
-        .state
-        .lossless_since
-        .filter(|_| world.nodes[n].state.epoch == epoch);
+    let state = &world.nodes[n].state;
+    let vouched = if state.epoch == epoch {
+        state.lossless_since
+    } else {
+        None
+    };
     let is_vouched = |record: &&super::postgres::Record| {
         lost.contains(&record.id)
             && vouched

@@ -17,7 +17,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::node::{OperationResult, Slot};
 use matriarch_core::procedure::backup;
-use matriarch_core::procedure::backup::duty::{CopySpec, Job, job};
+use matriarch_core::procedure::backup::duty::{CopySpec, Job};
 use std::collections::BTreeMap;
 
 /// The longest duration of a job, milliseconds. A failover fits into it.
@@ -73,18 +73,17 @@ pub fn request(world: &mut World, backup_request: &BackupRequest) {
 /// Starts and ends the node's jobs. As in the daemon, a job is void when the required job changes or the daemon ends, and an error is
 /// final.
 pub fn work(world: &mut World, n: usize) {
-    let Some(run) = world.daemon(n).map(|daemon| daemon.run) else {
+    let state = world.nodes[n].state.clone();
+    let Some((run, jobs)) = world
+        .daemon(n)
+        .map(|daemon| (daemon.run, daemon.core.jobs(&state)))
+    else {
         return;
     };
-    let state = world.nodes[n].state.clone();
-    let me = world.nodes[n].name.clone();
     let mut before = std::mem::take(&mut world.nodes[n].jobs);
-    for procedure in state.running() {
-        let Some(job) = job(&state, procedure, &me, world.nodes[n].gate.is_some()) else {
-            continue;
-        };
+    for (id, (job, _)) in jobs {
         let known = before
-            .remove(&procedure.id)
+            .remove(&id)
             .filter(|known| known.job == job && known.run == run);
         let mut running = known.unwrap_or_else(|| RunningJob {
             job,
@@ -95,7 +94,7 @@ pub fn work(world: &mut World, n: usize) {
         if world.now >= running.due && !running.progress.is_done && running.progress.error.is_none() {
             running.progress = complete(world, n, &running.job);
         }
-        world.nodes[n].jobs.insert(procedure.id, running);
+        world.nodes[n].jobs.insert(id, running);
     }
 }
 

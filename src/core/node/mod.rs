@@ -97,9 +97,10 @@ pub use self_tests::{Check, CheckResult};
 pub use slot_copies::{CopyPlan, DECODES_ON_STANDBYS, SlotOwners};
 pub use slots::{CopySettings, LogicalSlots, MissingSlots, SlotWork};
 
-use crate::cluster::{Epoch, Moment, Report, SyncMode};
+use crate::cluster::{Epoch, Moment, Repo, Report, Revision, State, SyncMode};
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
+use crate::procedure::backup;
 use callbacks::Callbacks;
 use copy::DataCopy;
 use failsafe::FailsafePromise;
@@ -123,7 +124,11 @@ use settings_check::SettingsCheck;
 use shutdown::Shutdown;
 use situation::{Policy, Situation};
 use slots::SlotKeeper;
+use std::collections::BTreeMap;
 use target::TargetStatus;
+
+/// The job of each procedure, and its repository.
+pub type Jobs = BTreeMap<Revision, (backup::duty::Job, Repo)>;
 
 /// Longest time between two steps, ms.
 const TICK_MS: u64 = 200;
@@ -228,6 +233,21 @@ impl Core {
     /// The present duty, for tests and traces.
     pub fn duty(&self) -> &Duty {
         &self.duty
+    }
+
+    /// The jobs for backups and restores that run now. A job that is no longer listed is void. Unlike operations, any number of them
+    /// can run, and they report their progress through the observation.
+    pub fn jobs(&self, state: &State) -> Jobs {
+        // A state from before the last entries could request a copy that is already in production.
+        if !self.is_caught_up {
+            return Jobs::new();
+        }
+        let report = self.publisher.report();
+        let job = |procedure| {
+            let job = backup::duty::job(state, procedure, report.member(), report.serves)?;
+            Some((procedure.id, (job, backup::duty::repo(procedure))))
+        };
+        state.running().filter_map(job).collect()
     }
 
     /// Whether the daemon is to be started again from the installed binary when the node loop has ended.

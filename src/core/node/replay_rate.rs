@@ -54,9 +54,10 @@ impl ReplayRate {
         let is_sustained = std::mem::replace(&mut self.was_large, is_large) && is_large;
         let ms = if bytes > 0 && now.replayed < last.received {
             Some(now.at.since(last.at))
+        } else if is_sustained && let (Some(before), Some(after)) = (last.busy_ms, now.busy_ms) {
+            after.checked_sub(before)
         } else {
-            let busy = last.busy_ms.zip(now.busy_ms).filter(|_| is_sustained);
-            busy.and_then(|(before, after)| after.checked_sub(before))
+            None
         };
         if let Some(ms) = ms {
             self.bytes += bytes;

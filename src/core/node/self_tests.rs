@@ -213,7 +213,7 @@ impl SelfTester {
         stall: &Stall,
         out: &mut Outputs,
     ) {
-        let before = std::mem::take(&mut self.results);
+        let before = self.results.clone();
         for check in self.update(observed, tablespaces, stall) {
             out.push(Action::Check(check));
         }
@@ -253,8 +253,8 @@ impl SelfTester {
         let wanted = self.wanted(observed, tablespaces, stall);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
         self.checks.retain(|check, attempts| {
-            wanted.contains(check)
-                || check.dir().is_some() && attempts.running.or(attempts.failed_since).is_some()
+            let is_in_doubt = check.dir().is_some() && attempts.running.or(attempts.failed_since).is_some();
+            wanted.contains(check) || is_in_doubt
         });
         for check in wanted {
             self.checks.entry(check).or_insert_with(|| Attempts {
@@ -316,13 +316,8 @@ impl SelfTester {
         } else {
             None
         };
-        let Some((holder, primary)) = observed
-            .state
-            .primacy
-            .holder()
-            .zip(observed.primary_endpoint(false).or(agreed.map(|(_, at)| at)))
-            .filter(|_| streams)
-        else {
+        let primary = observed.primary_endpoint(false).or(agreed.map(|(_, at)| at));
+        let (true, Some(holder), Some(primary)) = (streams, observed.state.primacy.holder(), primary) else {
             return checks;
         };
         checks.extend(self.links(observed, Check::Connect, holder, &primary));
@@ -388,22 +383,23 @@ impl SelfTester {
                 is_error: attempts.errors >= 2,
             })
         });
-        let query = observed
-            .probed
-            .hanging_since
-            .filter(|_| accepts_logins(observed))
-            .map(|since| TestProblem {
-                test: Test::Query,
-                peer: None,
-                detail: match &observed.server.refuses_login {
-                    Some(why) => format!("the daemon has no working session left, and {why}"),
-                    None => "PostgreSQL does not respond to queries".to_owned(),
-                },
-                for_ms: elapsed(since),
-                failed_ms: elapsed(since),
-                unnoticed_ms: since.since(observed.probed.at),
-                is_error: false,
-            });
+        let hanging_since = if accepts_logins(observed) {
+            observed.probed.hanging_since
+        } else {
+            None
+        };
+        let query = hanging_since.map(|since| TestProblem {
+            test: Test::Query,
+            peer: None,
+            detail: match &observed.server.refuses_login {
+                Some(why) => format!("the daemon has no working session left, and {why}"),
+                None => "PostgreSQL does not respond to queries".to_owned(),
+            },
+            for_ms: elapsed(since),
+            failed_ms: elapsed(since),
+            unnoticed_ms: since.since(observed.probed.at),
+            is_error: false,
+        });
         let mut problems: Vec<TestProblem> = checked.chain(query).collect();
         // A server that is overloaded or hangs accepts no connections either, and has other limits.
         if !problems.iter().any(|it| Test::OF_THE_SERVER.contains(&it.test)) {

@@ -152,7 +152,10 @@ impl SettingsCheck {
     pub(super) fn probe(&self, observed: &Observation) -> Option<Arc<Probe>> {
         let since = self.written_at.max(self.quorums.1);
         let is_new = observed.probed.failing_since.is_none() && observed.probed.asked_at > since;
-        observed.probe().filter(|_| is_new || self.is_unchecked).cloned()
+        if !is_new && !self.is_unchecked {
+            return None;
+        }
+        observed.probe().cloned()
     }
 
     /// Compares the settings in force with the written ones.
@@ -182,11 +185,12 @@ impl SettingsCheck {
         if expected.has_promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
             found.push(Finding::PromiseVoid);
         }
-        let differences = expected
-            .config
-            .filter(|_| found.is_empty())
-            .map(|written| differences(observed, probe, written, expected.may_intervene))
-            .unwrap_or_default();
+        let differences = match expected.config {
+            Some(written) if found.is_empty() => {
+                differences(observed, probe, written, expected.may_intervene)
+            }
+            _ => Vec::new(),
+        };
         if !differences.is_empty() && observed.now >= self.retry_at {
             self.retry_at = observed.now.plus(RETRY_MS);
             found.push(Finding::Changed(differences.join(" and ")));
@@ -213,19 +217,22 @@ impl SettingsCheck {
             Some(UnreplicatedCause::Commits(found.commits.clone()))
         } else if was_reloaded && !recorded {
             Some(UnreplicatedCause::Reload)
+        } else if recorded {
+            None
         } else {
             let quorums = &observed.state.sync.quorums;
             let counts = |name: &MemberName| quorums.iter().any(|quorum| quorum.members.contains_key(name));
             let suspect = self.impostors().into_iter().find(counts);
-            suspect.filter(|_| !recorded).map(UnreplicatedCause::Impostor)
+            suspect.map(UnreplicatedCause::Impostor)
         };
         // Commits acknowledged meanwhile are on this node only until that is agreed, even if someone has restored the setting.
         if why.is_none() && !recorded {
             return None;
         }
-        let begins = self.alone.is_none() && why.is_some();
-        self.alone = why;
-        self.alone().filter(|_| begins).map(Finding::Unreplicated)
+        if std::mem::replace(&mut self.alone, why).is_some() {
+            return None;
+        }
+        self.alone().map(Finding::Unreplicated)
     }
 }
 

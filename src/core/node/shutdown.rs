@@ -15,7 +15,7 @@ pub(super) struct Shutdown(Phase);
 enum Phase {
     #[default]
     Running,
-    /// The primary still serves, since this time (`preparation.rs`).
+    /// The primary still serves, since this time (`planned_stop`).
     Preparing(Moment),
     Stopping {
         /// Whether a standby streamed from this primary, so that clients wait for the end of its shutdown.

@@ -543,7 +543,7 @@ impl SlotKeeper {
                 Some(false)
             },
             keeps_catalog_rows: has_copies,
-            wal_limit: self.logical.wal_limit.filter(|_| is_standby),
+            wal_limit: if is_standby { self.logical.wal_limit } else { None },
         }
     }
 }

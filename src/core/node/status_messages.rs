@@ -51,7 +51,11 @@ impl Lines {
     /// The warning of a strict primary without standbys, when it becomes one.
     pub(super) fn delays(&mut self, observed: &Observation) -> Option<&'static str> {
         let settings = &observed.settings;
-        let quorum = observed.state.sync.current().filter(|_| observed.is_holder());
+        let quorum = if observed.is_holder() {
+            observed.state.sync.current()
+        } else {
+            None
+        };
         let delays = settings.synchronous_mode_strict
             && settings.synchronous_mode != SyncMode::Off
             && quorum.is_some_and(|quorum| quorum.count == 0 || quorum.is_blocked());

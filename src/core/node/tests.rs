@@ -213,8 +213,7 @@ impl Fixture {
         }
         let preparation = &self.core.publisher.report().preparation;
         if let Some(now) = preparation
-            .as_ref()
-            .filter(|_| *preparation != before.preparation)
+            && *preparation != before.preparation
         {
             let word = if now.has_failed { "gives up" } else { "prepares" };
             let names = now.ends_queries_on.iter().map(|name| format!(" (now on {name})"));
@@ -418,7 +417,7 @@ impl Fixture {
                     };
                     let request = self.core.publisher.report().pause_request;
                     monitoring.pgbouncer.get_or_insert_default().answered =
-                        request.filter(|_| state == "paused");
+                        if state == "paused" { request } else { None };
                 }
             }
             "daemon" => self.restart(words),

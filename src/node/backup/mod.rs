@@ -1,5 +1,5 @@
-//! The task that takes backups and restores copies. It runs beside the node loop, which never waits for it, and leaves the decisions to
-//! `procedure::backup`.
+//! The task that takes backups and restores copies. It runs beside the node loop, which never waits for it, and runs the jobs that
+//! `Core::jobs` names.
 
 mod jobs;
 mod survey;
@@ -12,7 +12,7 @@ use matriarch_core::cluster::{
     Revision, State, refusal, transient,
 };
 use matriarch_core::config::{Config, Effective};
-use matriarch_core::node::Observation;
+use matriarch_core::node::{Jobs, Observation};
 use matriarch_core::procedure::backup::catalog::BackupInfo;
 use matriarch_core::procedure::backup::duty::{self, Job};
 use matriarch_core::procedure::backup::stanza::{self, Verdict};
@@ -56,8 +56,6 @@ pub(super) struct BackupTask {
     jobs: BTreeMap<Revision, (Job, watch::Receiver<MemberProgress>, OwnedTask)>,
     /// The settings with which each copy was made. It is removed with them, even if the node file has changed.
     copies: BTreeMap<Revision, Repository>,
-    /// Whether this node has applied what the Raft leader had applied when it first answered.
-    caught_up: bool,
 }
 
 impl BackupTask {
@@ -69,36 +67,24 @@ impl BackupTask {
             cleanup: Periodic::start(runtime, Default::default()),
             jobs: BTreeMap::new(),
             copies: BTreeMap::new(),
-            caught_up: false,
         }
     }
 
-    /// Passes on what the node loop has observed and reported, and starts and ends jobs.
+    /// Passes on what the node loop has observed and reported, and runs the jobs that it wants.
     pub(super) fn update(
         &mut self,
         ops: Option<&PostgresOps>,
         observed: &Observation,
         report: &Arc<Report>,
         generation: String,
+        wanted: Jobs,
     ) {
         let state = &observed.state;
-        let me = &observed.config.name;
-        // A state from before the last entries could request a copy that is already in production.
-        self.caught_up |= observed.answer.at > matriarch_core::cluster::Moment(0)
-            && state.revision >= observed.answer.revision;
-        let wanted = state
-            .running()
-            .filter(|_| self.caught_up)
-            .filter_map(|procedure| {
-                let job = duty::job(state, procedure, me, report.serves)?;
-                Some((procedure.id, (job, duty::repo(procedure))))
-            });
-        let wanted: BTreeMap<_, _> = wanted.collect();
         self.jobs
             .retain(|id, (job, ..)| wanted.get(id).is_some_and(|(wanted, _)| wanted == job));
         self.detached = observed.settings.postgresql.shared.detached_repo;
-        let Some(ops) = ops.filter(|_| backup_config(&observed.config).is_some() || !wanted.is_empty())
-        else {
+        let has_work = backup_config(&observed.config).is_some() || !wanted.is_empty();
+        let (Some(ops), true) = (ops, has_work) else {
             for (_, survey) in &mut self.surveys {
                 survey.update(None, observed.now);
             }
@@ -287,7 +273,7 @@ impl Input {
                     .filter(|procedure| procedure.outcome.is_some())
                     .map(|procedure| procedure.id)
                     .next_back(),
-                primary.filter(|_| !input.report.serves),
+                if input.report.serves { None } else { primary },
             )
         };
         Arc::ptr_eq(&self.config, &other.config)

@@ -118,11 +118,10 @@ impl Survey {
             missing.for_each(|names| names.retain(|name| !input.effective.parameters.contains_key(name)));
         }
         self.is_pending = true;
-        let Some(timeline) = input
-            .state
-            .timeline()
-            .filter(|_| input.is_running && !input.is_suspended)
-        else {
+        if !input.is_running || input.is_suspended {
+            return Ok(unread);
+        }
+        let Some(timeline) = input.state.timeline() else {
             return Ok(unread);
         };
         let stanza = match input.stanza(repository).await {
@@ -187,7 +186,8 @@ impl Survey {
             let parameters = parameters(input).await?;
             let is_saved = stanza.saved.configuration.as_ref() == Ok(&current)
                 && stanza.saved.parameters == Ok(Some(parameters.clone()));
-            if let Some((text, label)) = current.as_ref().filter(|_| !is_saved)
+            if !is_saved
+                && let Some((text, label)) = &current
                 && let Err(why) = repository.save_configuration(label, text, &parameters).await
             {
                 tracing::debug!("could not save the dynamic configuration in the repository: {why}");
@@ -249,7 +249,7 @@ impl Survey {
         self.wait_ms = self
             .attempts
             .wait_ms(reason, catalog, &input.state, input.repo, clock::now());
-        let Some((request, reason)) = due.filter(|_| self.wait_ms == 0) else {
+        let (Some((request, reason)), 0) = (due, self.wait_ms) else {
             return Ok(());
         };
         let result = requests.ask(ClusterRequest::Backup(request)).await;

@@ -150,11 +150,8 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
     let is_pending =
         |name: &&MemberName| pending_parameter(evidence, name).is_ok_and(|found| found.is_some());
     let is_between_members = matches!(restart.phase, RestartPhase::Wait | RestartPhase::Verify);
-    if let Some(late) = restart
-        .not_pending
-        .iter()
-        .find(is_pending)
-        .filter(|_| is_between_members)
+    if let Some(late) = restart.not_pending.iter().find(is_pending)
+        && is_between_members
     {
         next.not_pending.retain(|name| name != late);
         next.remaining.push(late.clone());
@@ -304,12 +301,12 @@ fn check_limits(view: &View<'_>, primary: &MemberName) -> Result<(), Refusal> {
     let lowered = view
         .holding()
         .and_then(|received| received.report.postgres.as_ref()?.lowered_limit());
-    match lowered.filter(|_| standbys(view.state).next().is_some()) {
-        Some(limit) => Err(refusal!(
+    match lowered {
+        Some(limit) if standbys(view.state).next().is_some() => Err(refusal!(
             "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch \
              restart {primary}`"
         )),
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 
