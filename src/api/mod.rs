@@ -31,6 +31,7 @@
 
 mod access;
 mod auth_rate_limit;
+pub(crate) mod bodies;
 mod connection_limit;
 mod documents;
 mod explain;

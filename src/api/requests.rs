@@ -10,6 +10,11 @@
 //! A request for one node can be sent to any node: `POST /members/node2/restart` is forwarded to node2 through the peer port. So
 //! an operator on one machine of the cluster can operate all nodes even if requests from other machines are refused.
 
+use super::bodies::{
+    AddMemberBody, BackupAction, BackupBody, BootstrapBody, Object, PromoteBody, ReinitBody,
+    RemoveMemberBody, RequestBody, RestoreBody, RestoreOptions, RollingRestartBody, SiteBody, UpgradeBody,
+    number, string,
+};
 use super::query::decoded;
 use super::wire::Reply;
 use crate::leader::{ClusterRequests, NodeRequests};
@@ -18,14 +23,12 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use matriarch_core::cluster::{
-    BackupRequest, ClusterRequest, Epoch, Lsn, MemberName, NodeRequest, RecoveryTarget, Refusal,
-    RequestResult, RestoreMode, RestorePlan, ResultCode, Revision, SiteRequest, SwitchoverRequest, Timeline,
-    UpgradeRequest, refusal,
+    BackupRequest, ClusterRequest, Epoch, Lsn, NodeRequest, Refusal, RequestResult, RestoreMode, RestorePlan,
+    ResultCode, Revision, SiteRequest, SwitchoverRequest, UpgradeRequest, refusal,
 };
 use matriarch_core::config;
 use matriarch_core::procedure::status::Procedures;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
@@ -94,8 +97,6 @@ enum Command {
     Node(NodeRequest),
 }
 
-type Object = Map<String, Value>;
-
 /// Reads the request from the body.
 type Reader = fn(&Object) -> Result<Command, Refusal>;
 
@@ -120,56 +121,35 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         ("POST", "failover") => (Required, |body| switchover(body, true)),
         ("DELETE", "switchover") => (Nothing, |_| Ok(Cluster(ClusterRequest::CancelSwitchover))),
         ("POST", "bootstrap") => (Optional, |body| {
-            let without = strings(body, "without")?;
+            let BootstrapBody { without } = BootstrapBody::read(body)?;
             Ok(Cluster(ClusterRequest::Bootstrap { without }))
         }),
         ("POST", "promote-cluster") => (Required, |body| {
-            let request = match (
-                string(body, "token")?,
-                is_true(body, "without_token"),
-                is_true(body, "detach"),
-            ) {
-                (Some(token), false, false) => SiteRequest::Promote(token.parse()?),
-                (None, true, false) => SiteRequest::TakeOver,
-                (None, false, true) => SiteRequest::Detach,
-                _ => {
-                    return Err(refusal!(
-                        Invalid,
-                        "exactly one of token, without_token and detach is required"
-                    ));
-                }
+            let request = match PromoteBody::read(body)? {
+                PromoteBody::Token(token) => SiteRequest::Promote(token.parse()?),
+                PromoteBody::WithoutToken => SiteRequest::TakeOver,
+                PromoteBody::Detach => SiteRequest::Detach,
             };
             Ok(Cluster(ClusterRequest::Site(request)))
         }),
         ("POST", "site") => (Required, |body| {
-            let request = match (
-                string(body, "issue")?,
-                string(body, "decline")?,
-                string(body, "forget")?,
-            ) {
-                (Some(id), None, None) => SiteRequest::Issue(id.parse()?),
-                (None, Some(token), None) => SiteRequest::Decline(token.parse()?),
-                (None, None, Some(id)) => SiteRequest::Forget(id.parse()?),
-                _ => {
-                    return Err(refusal!(
-                        Invalid,
-                        "exactly one of issue, decline and forget is required"
-                    ));
-                }
+            let request = match SiteBody::read(body)? {
+                SiteBody::Issue(id) => SiteRequest::Issue(id.parse()?),
+                SiteBody::Decline(token) => SiteRequest::Decline(token.parse()?),
+                SiteBody::Forget(id) => SiteRequest::Forget(id.parse()?),
             };
             Ok(Cluster(ClusterRequest::Site(request)))
         }),
         ("POST", "members") => (Required, |body| {
-            let member = member_name(body)?;
-            Ok(Cluster(ClusterRequest::Add { member }))
+            let AddMemberBody { name } = AddMemberBody::read(body)?;
+            Ok(Cluster(ClusterRequest::Add { member: name }))
         }),
         ("DELETE", "members") => (Required, |body| {
-            let member = member_name(body)?;
-            let force = is_true(body, "force");
+            let RemoveMemberBody { name, force, dry_run } = RemoveMemberBody::read(body)?;
             Ok(Cluster(ClusterRequest::Remove {
-                member,
+                member: name,
                 force,
-                dry_run: is_true(body, "dry_run"),
+                dry_run,
             }))
         }),
         ("POST", "failsafe") => (Required, |body| {
@@ -185,16 +165,11 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         ("POST", "backup") => (Optional, backup),
         ("POST", "restore") => (Required, restore),
         ("POST", "rolling-restart") => (Optional, |body| {
-            let members = strings(body, "members")?;
-            let mut request = body.clone();
-            if request.remove("members").is_some() && members.is_empty() {
-                return Err(refusal!(
-                    Invalid,
-                    "members must not be empty. Hint: omit it to restart all members"
-                ));
-            }
-            let request = Value::Object(request).to_string();
-            Ok(Cluster(ClusterRequest::RollingRestart { members, request }))
+            let RollingRestartBody { restart, members } = RollingRestartBody::read(body)?;
+            Ok(Cluster(ClusterRequest::RollingRestart {
+                members: members.unwrap_or_default(),
+                request: restart.to_string(),
+            }))
         }),
         ("DELETE", "procedures") => (Id, |body| {
             let id = Revision(number(body, "id")?);
@@ -207,10 +182,8 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         }),
         ("DELETE", "restart") => (Nothing, |_| Ok(Node(NodeRequest::CancelRestart))),
         ("POST", "reinitialize") => (Optional, |body| {
-            Ok(Node(NodeRequest::Reinitialize {
-                force: is_true(body, "force"),
-                from_leader: is_true(body, "from_leader"),
-            }))
+            let ReinitBody { force, from_leader } = ReinitBody::read(body)?;
+            Ok(Node(NodeRequest::Reinitialize { force, from_leader }))
         }),
         _ => return None,
     };
@@ -222,164 +195,89 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
     (target_member.is_none() || verb.is_node_command()).then_some(verb)
 }
 
-/// `POST /upgrade`: `action` selects the step.
 fn upgrade(body: &Object) -> Result<Command, Refusal> {
-    let to = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
-    let in_place = is_true(body, "in_place");
-    let step = match string(body, "action")?.as_deref() {
-        Some("check") => return Ok(Command::Node(NodeRequest::CheckUpgrade { to: to()?, in_place })),
-        Some("compare") => return Ok(Command::Node(NodeRequest::CompareVersions)),
-        Some("start") => {
-            let port = body
-                .get("port")
-                .filter(|port| !port.is_null())
-                .map(u16::deserialize)
-                .transpose();
-            let port =
-                port.map_err(|_| refusal!(Invalid, "port must be an integer no greater than 65535"))?;
-            UpgradeRequest::Start {
-                to: to()?,
-                port,
-                in_place,
-                consents: Some(strings(body, "accept")?),
-            }
+    let step = match UpgradeBody::read(body)? {
+        UpgradeBody::Check { to, in_place } => {
+            return Ok(Command::Node(NodeRequest::CheckUpgrade { to, in_place }));
         }
-        Some(action @ ("cutover" | "switch" | "rollback" | "back")) => UpgradeRequest::Cutover {
-            rollback: action.ends_with("back"),
-            accepted_tables: strings(body, "accept_difference")?,
+        UpgradeBody::Compare => return Ok(Command::Node(NodeRequest::CompareVersions)),
+        UpgradeBody::Start {
+            to,
+            port,
+            in_place,
+            accept,
+        } => UpgradeRequest::Start {
+            to,
+            port,
+            in_place,
+            consents: Some(accept),
         },
-        Some("finish") => UpgradeRequest::Finish,
-        _ => {
-            return Err(refusal!(
-                Invalid,
-                "action must be one of check, start, compare, cutover, rollback, finish"
-            ));
-        }
+        UpgradeBody::Cutover { accept_difference } => UpgradeRequest::Cutover {
+            rollback: false,
+            accepted_tables: accept_difference,
+        },
+        UpgradeBody::Rollback { accept_difference } => UpgradeRequest::Cutover {
+            rollback: true,
+            accepted_tables: accept_difference,
+        },
+        UpgradeBody::Finish => UpgradeRequest::Finish,
     };
     Ok(Command::Cluster(ClusterRequest::Upgrade(step)))
 }
 
-/// `POST /backup`: `action` selects the operation; by default a backup is taken.
 fn backup(body: &Object) -> Result<Command, Refusal> {
-    let repo = repo(body)?;
-    let request = match string(body, "action")?.as_deref() {
-        None | Some("now") => BackupRequest::backup(is_true(body, "full"), repo),
-        Some("expire") => BackupRequest::Backup {
+    let BackupBody { action, repo } = BackupBody::read(body)?;
+    let request = match action {
+        BackupAction::Now { full } => BackupRequest::backup(full, repo),
+        BackupAction::Expire => BackupRequest::Backup {
             is_full: false,
             repo,
             only_expires: true,
         },
-        Some("verify") => BackupRequest::test(string(body, "member")?.map(MemberName), repo),
-        Some("list") => {
+        BackupAction::Verify { member } => BackupRequest::test(member, repo),
+        BackupAction::List => {
             return Ok(Command::Node(
                 repo.map_or(NodeRequest::ListBackups, NodeRequest::ListBackupsIn),
             ));
         }
-        Some("resume") => return Ok(Command::Cluster(ClusterRequest::ResumeBackups)),
-        Some(_) => {
-            return Err(refusal!(
-                Invalid,
-                "action must be one of now, expire, verify, list, resume"
-            ));
-        }
+        BackupAction::Resume => return Ok(Command::Cluster(ClusterRequest::ResumeBackups)),
     };
     Ok(Command::Cluster(ClusterRequest::Backup(request)))
 }
 
-/// `POST /restore`: `action` selects the step.
 fn restore(body: &Object) -> Result<Command, Refusal> {
-    let start = |mode| {
-        let timeline = positive(body, "timeline")?.map(Timeline);
+    let start = |mode, options: RestoreOptions| {
         let plan = RestorePlan {
             mode,
-            target: recovery_target(body)?,
-            timeline,
-            port: positive(body, "port")?,
-            repo: repo(body)?,
+            target: options.target,
+            timeline: options.timeline,
+            port: options.port,
+            repo: options.repo,
         };
-        Ok::<_, Refusal>(BackupRequest::Restore(
-            plan,
-            string(body, "member")?.map(MemberName),
-        ))
+        BackupRequest::Restore(plan, options.member)
     };
-    let request = match string(body, "action")?.as_deref() {
-        Some("side-copy") => start(RestoreMode::SideCopy)?,
-        Some("cluster") => start(RestoreMode::Cluster)?,
-        Some("in-place") => start(RestoreMode::InPlace)?,
-        Some("cutover") => BackupRequest::Cutover(Timeline(
-            positive(body, "timeline")?
-                .ok_or_else(|| refusal!(Invalid, "timeline is required: that of the copy"))?,
-        )),
-        Some("rollback") => BackupRequest::Rollback,
-        Some("finish") => BackupRequest::Finish(positive(body, "id")?.map(Revision)),
-        Some("find") => {
-            let since_us = time(&string(body, "since")?.unwrap_or_default(), "since")?;
+    let request = match RestoreBody::read(body)? {
+        RestoreBody::SideCopy(options) => start(RestoreMode::SideCopy, options),
+        RestoreBody::Cluster(options) => start(RestoreMode::Cluster, options),
+        RestoreBody::InPlace(options) => start(RestoreMode::InPlace, options),
+        RestoreBody::Cutover { timeline } => BackupRequest::Cutover(timeline),
+        RestoreBody::Rollback => BackupRequest::Rollback,
+        RestoreBody::Finish { id } => BackupRequest::Finish(id),
+        RestoreBody::Find {
+            since_us,
+            until_us,
+            name,
+            min_rows,
+        } => {
             return Ok(Command::Node(NodeRequest::FindLosses {
                 since_us,
-                min_rows: number(body, "min_rows")?,
-                until_us: string(body, "until")?
-                    .map(|text| time(&text, "until"))
-                    .transpose()?,
-                name: string(body, "name")?,
+                min_rows,
+                until_us,
+                name,
             }));
-        }
-        _ => {
-            return Err(refusal!(
-                Invalid,
-                "action must be one of side-copy, cluster, in-place, cutover, rollback, finish, find"
-            ));
         }
     };
     Ok(Command::Cluster(ClusterRequest::Backup(request)))
-}
-
-fn repo(body: &Object) -> Result<Option<matriarch_core::cluster::Repo>, Refusal> {
-    let known = |number| {
-        matriarch_core::cluster::Repo::numbered(number)
-            .ok_or_else(|| refusal!(Invalid, "repo must be 1 or 2"))
-    };
-    positive(body, "repo")?.map(known).transpose()
-}
-
-/// Microseconds since 1970.
-fn time(text: &str, key: &str) -> Result<i64, Refusal> {
-    let time = text
-        .parse::<jiff::Timestamp>()
-        .map_err(|_| refusal!(Invalid, "{key} must be an ISO 8601 timestamp with a UTC offset"))?;
-    Ok(time.as_microsecond())
-}
-
-fn positive<T: TryFrom<u64>>(body: &Object, key: &str) -> Result<Option<T>, Refusal> {
-    let parse = |value: &Value| T::try_from(value.as_u64().filter(|number| *number > 0)?).ok();
-    let given = body.get(key).filter(|value| !value.is_null());
-    given
-        .map(|value| {
-            parse(value).ok_or_else(|| refusal!(Invalid, "{key} is not a positive integer, or is too large"))
-        })
-        .transpose()
-}
-
-fn recovery_target(body: &Object) -> Result<RecoveryTarget, Refusal> {
-    match (
-        string(body, "time")?,
-        string(body, "lsn")?,
-        string(body, "name")?,
-        is_true(body, "latest"),
-    ) {
-        (Some(text), None, None, false) => time(&text, "time").map(RecoveryTarget::Time),
-        (None, Some(lsn), None, false) => lsn
-            .parse()
-            .map(RecoveryTarget::Lsn)
-            .map_err(|why| refusal!(Invalid, "{why}")),
-        (None, None, Some(name), false) => {
-            RecoveryTarget::named(&name).map_err(|why| refusal!(Invalid, "{why}"))
-        }
-        (None, None, None, true) => Ok(RecoveryTarget::Latest),
-        _ => Err(refusal!(
-            Invalid,
-            "exactly one of time, lsn, name and latest is required"
-        )),
-    }
 }
 
 fn configure(body: &Object, whole: bool) -> Command {
@@ -392,53 +290,11 @@ fn configure(body: &Object, whole: bool) -> Command {
 }
 
 fn switchover(body: &Object, failover: bool) -> Result<Command, Refusal> {
-    Ok(Command::Cluster(ClusterRequest::Switchover(SwitchoverRequest {
+    let request = SwitchoverRequest {
         failover,
-        leader: string(body, "leader")?,
-        candidate: match string(body, "candidate")? {
-            Some(name) => Some(name),
-            None => string(body, "member")?,
-        },
-        scheduled_at: string(body, "scheduled_at")?,
-        accept_data_loss: is_true(body, "accept_data_loss"),
-    })))
-}
-
-/// The member that the request names.
-fn member_name(body: &Object) -> Result<String, Refusal> {
-    string(body, "name")?.ok_or_else(|| refusal!(Invalid, "name is required and must specify a member"))
-}
-
-/// A text; `None` if absent, null or empty, because templates often produce empty texts.
-fn string(body: &Object, key: &str) -> Result<Option<String>, Refusal> {
-    match body.get(key) {
-        None | Some(Value::Null) => Ok(None),
-        Some(Value::String(text)) if text.is_empty() => Ok(None),
-        Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(refusal!(Invalid, "{key} must be a string, not {other}")),
-    }
-}
-
-/// A list of texts; empty if absent or null.
-fn strings(body: &Object, key: &str) -> Result<Vec<String>, Refusal> {
-    let list = match body.get(key) {
-        None | Some(Value::Null) => Some(Vec::new()),
-        Some(Value::Array(list)) => list
-            .iter()
-            .map(|string| string.as_str().map(str::to_owned))
-            .collect(),
-        Some(_) => None,
+        ..SwitchoverRequest::read(body)?
     };
-    list.ok_or_else(|| refusal!(Invalid, "{key} must be a list of strings"))
-}
-
-fn number(body: &Object, key: &str) -> Result<u64, Refusal> {
-    let found = body.get(key).and_then(Value::as_u64);
-    found.ok_or_else(|| refusal!(Invalid, "{key} must be a non-negative integer"))
-}
-
-fn is_true(body: &Object, key: &str) -> bool {
-    body.get(key) == Some(&Value::Bool(true))
+    Ok(Command::Cluster(ClusterRequest::Switchover(request)))
 }
 
 /// Splits a path such as `/members/node2/restart` into member and endpoint.
@@ -477,7 +333,7 @@ impl Verb {
         let (done, changed) = executed.unwrap_or_else(|refusal| (refusal.into(), None));
         let shown = self.shown(body);
         // A refusal may quote a masked value.
-        let is_private = done.json || self.segment == "config" && shown.contains(config::STARS);
+        let is_private = done.json || (self.segment == "config" && shown.contains(config::STARS));
         let answer = if is_private { "" } else { done.text.as_str() };
         let what = changed.unwrap_or(shown);
         let line = format!("{command} from {client}: {what}: {} {answer}", done.http_status());

@@ -1,6 +1,7 @@
 //! `backup now|list|verify|expire|resume`.
 
 use super::procedure::{conclude, run};
+use crate::api::bodies::{BackupAction, BackupBody, RequestBody};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
 use crate::cli::output::table::Table;
@@ -8,7 +9,7 @@ use crate::cli::{CliError, Console, Target};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use matriarch_core::cluster::utc;
+use matriarch_core::cluster::{MemberName, Repo, utc};
 use matriarch_core::health::size;
 use matriarch_core::procedure::backup::catalog::BackupInfo;
 use matriarch_core::procedure::status::RunState;
@@ -65,17 +66,21 @@ impl BackupCommand {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, None, console).await?;
-        let body = match self.action {
-            Action::Now { full } => json!({"action": "now", "full": full, "repo": self.repo}),
-            Action::Expire => json!({"action": "expire", "repo": self.repo}),
-            Action::Verify { member } => json!({"action": "verify", "member": member, "repo": self.repo}),
+        let repo = self.repo.and_then(Repo::numbered);
+        let action = match self.action {
+            Action::Now { full } => BackupAction::Now { full },
+            Action::Expire => BackupAction::Expire,
+            Action::Verify { member } => BackupAction::Verify {
+                member: member.map(MemberName),
+            },
             Action::Resume { force } => return resume(&mut cluster, force, console).await,
             Action::List { json } => {
-                return list(&cluster, self.repo, json, console)
+                return list(&cluster, repo, json, console)
                     .await
                     .map(|()| CommandStatus::Success);
             }
         };
+        let body = BackupBody { action, repo }.to_json();
         let status = run(&mut cluster, (Method::POST, "/backup", &body), |_| false, console).await?;
         conclude(&status, RunState::Succeeded, console)
     }
@@ -105,12 +110,13 @@ async fn resume(
     if !force && !console.confirm(question)? {
         return Err(CliError::Aborted);
     }
-    let reply = cluster
-        .send_any(
-            None,
-            &ApiRequest::change(Method::POST, "/backup", Some(&json!({"action": "resume"}))),
-        )
-        .await?;
+    let body = BackupBody {
+        action: BackupAction::Resume,
+        repo: None,
+    }
+    .to_json();
+    let request = ApiRequest::change(Method::POST, "/backup", Some(&body));
+    let reply = cluster.send_any(None, &request).await?;
     if reply.status != 200 {
         return Err(CliError::Refused(reply.text));
     }
@@ -123,11 +129,15 @@ async fn resume(
 
 async fn list(
     cluster: &Cluster,
-    repo: Option<u8>,
+    repo: Option<Repo>,
     as_json: bool,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let body = json!({"action": "list", "repo": repo});
+    let body = BackupBody {
+        action: BackupAction::List,
+        repo,
+    }
+    .to_json();
     let reply = cluster
         .send_any(
             None,

@@ -3,12 +3,12 @@
 //! Nodes normally wait for every node that their files name: a missing one may hold the data, or may still belong to the
 //! group. Only a person can rule that out, so the command asks for the cluster's name as confirmation.
 
+use crate::api::bodies::{BootstrapBody, RequestBody};
 use crate::api::responses::ExplainDocument;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
-use serde_json::json;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,7 +68,10 @@ impl Bootstrap {
                 return Err(refused!("The cluster name does not match; nothing was changed."));
             }
         }
-        let body = json!({"without": self.without});
+        let body = BootstrapBody {
+            without: self.without,
+        }
+        .to_json();
         let request = ApiRequest::change(Method::POST, "/bootstrap", Some(&body)).within(REQUEST_TIMEOUT);
         let reply = cluster.send_any(None, &request).await?;
         let well = matches!(reply.status, 200 | 202);

@@ -2,6 +2,7 @@
 //!
 //! Every step is an ordinary switchover or an ordinary crash, so the cluster completes it without this command.
 
+use crate::api::bodies::RequestBody;
 use crate::api::responses::ExplainDocument;
 use crate::cli::output::table::Table;
 use crate::cli::secrets::secret;
@@ -14,13 +15,14 @@ use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
 use matriarch_base::tls::client::Verification;
-use matriarch_core::cluster::{ClientTls, Code, Condition, Endpoint, MemberName, Severity};
+use matriarch_core::cluster::{
+    ClientTls, Code, Condition, Endpoint, MemberName, Severity, SwitchoverRequest,
+};
 use matriarch_core::config::{self, Config};
 use matriarch_core::connect::Route;
 use matriarch_core::health::Health;
 use matriarch_postgres::{DrillSetup, Postgres, PostgresError};
 use serde::Serialize;
-use serde_json::json;
 use std::time::Duration;
 
 /// How long a step may take until the cluster is healthy again. A large server needs minutes for its crash recovery and rewind.
@@ -459,7 +461,12 @@ impl Run {
         let action = match action {
             Action::Switchover(to) => {
                 console.note(&format!("Switching over from {from}"));
-                let body = crate::api::object([json!({"leader": from, "candidate": to})]);
+                let switchover = SwitchoverRequest {
+                    leader: Some(from.0.clone()),
+                    candidate: to.clone().map(|name| name.0),
+                    ..SwitchoverRequest::default()
+                };
+                let body = switchover.to_json();
                 let request =
                     ApiRequest::change(Method::POST, "/switchover", Some(&body)).within(STEP_DEADLINE);
                 let reply = self.cluster.send_any(None, &request).await?;

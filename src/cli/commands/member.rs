@@ -1,12 +1,13 @@
 //! `member list|add|remove`: the members of the Raft group and their votes.
 
+use crate::api::bodies::{AddMemberBody, RemoveMemberBody, RequestBody};
 use crate::api::responses::{MembersDocument, RaftMember};
 use crate::cli::output::rows::{Column, Format, ResultTable};
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Silence after which the time is shown in seconds instead of milliseconds.
 const SHOW_SECONDS_FROM_MS: u64 = 10_000;
@@ -65,17 +66,19 @@ impl MemberCommand {
                 Ok(CommandStatus::Success)
             }
             Action::Add { name } => {
-                let body = json!({"name": name});
+                let body = AddMemberBody { name }.to_json();
                 report(&send(target, console, Method::POST, &body).await?, console)
             }
             Action::Remove { name, force } => {
-                let preview = send(
-                    target,
-                    console,
-                    Method::DELETE,
-                    &json!({"name": name, "force": force, "dry_run": true}),
-                )
-                .await?;
+                let body = |dry_run| {
+                    RemoveMemberBody {
+                        name: name.clone(),
+                        force,
+                        dry_run,
+                    }
+                    .to_json()
+                };
+                let preview = send(target, console, Method::DELETE, &body(true)).await?;
                 if preview.status != 200 {
                     return report(&preview, console);
                 }
@@ -85,8 +88,10 @@ impl MemberCommand {
                     console.say("Nothing was changed.")?;
                     return Ok(CommandStatus::Refused);
                 }
-                let body = json!({"name": name, "force": force});
-                report(&send(target, console, Method::DELETE, &body).await?, console)
+                report(
+                    &send(target, console, Method::DELETE, &body(false)).await?,
+                    console,
+                )
             }
         }
     }
@@ -155,6 +160,7 @@ fn row(member: &RaftMember) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn each_member_is_a_row() {

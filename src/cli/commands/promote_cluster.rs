@@ -2,10 +2,10 @@
 
 use super::site_switch::Change;
 use super::strict::{self, StrictChoice};
+use crate::api::bodies::{PromoteBody, RequestBody};
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Value, json};
 
 /// Promote a standby cluster, making its leader a primary.
 #[derive(Args, Debug)]
@@ -49,9 +49,9 @@ impl PromoteCluster {
                 .decide("another member of this cluster streams", self.force, console)?;
         change.confirm(&cluster, self.force, console)?;
         let body = match self.token {
-            Some(token) => json!({"token": token}),
-            None if self.detach => json!({"detach": true}),
-            None if self.without_token && self.force => json!({"without_token": true}),
+            Some(token) => PromoteBody::Token(token),
+            None if self.detach => PromoteBody::Detach,
+            None if self.without_token && self.force => PromoteBody::WithoutToken,
             None if self.force => {
                 return Err(refused!(
                     "--token is required. Hint: `demote-cluster` prints it at the other site; if that site is lost, use \
@@ -61,19 +61,19 @@ impl PromoteCluster {
             None => consent(&cluster, self.without_token, console)?,
         };
         change
-            .carry_out(&mut cluster, &body, suspends_strict, console)
+            .carry_out(&mut cluster, &body.to_json(), suspends_strict, console)
             .await
     }
 }
 
 /// Asks for the token, or for a person's word in its place.
-fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Result<Value, CliError> {
+fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Result<PromoteBody, CliError> {
     if !is_lost {
         let question =
             "Token that `demote-cluster` printed at the other site (leave empty if that site is lost)";
         let token = console.ask(question, Some(""))?;
         if !token.is_empty() {
-            return Ok(json!({"token": token}));
+            return Ok(PromoteBody::Token(token));
         }
     }
     let question = "Commits that the other site has not sent are lost. If it has or starts a primary, both sites accept writes and their data \
@@ -82,5 +82,5 @@ fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Resul
     if console.ask(question, None)? != cluster.name() {
         return Err(refused!("Aborted cluster promotion"));
     }
-    Ok(json!({"without_token": true}))
+    Ok(PromoteBody::WithoutToken)
 }

@@ -1,7 +1,7 @@
 //! `reinit`: replicas delete their data and copy it again.
 
 use super::restart::answered;
-use crate::api::object;
+use crate::api::bodies::{ReinitBody, RequestBody};
 use crate::api::responses::ExplainDocument;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::cluster::{Cluster, Member};
@@ -10,7 +10,6 @@ use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
-use serde_json::json;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -116,7 +115,11 @@ impl Reinit {
         let name = &member.name;
         let mut force = self.force;
         loop {
-            let body = object([json!({"force": force, "from_leader": self.from_leader.then_some(true)})]);
+            let body = ReinitBody {
+                force,
+                from_leader: self.from_leader,
+            }
+            .to_json();
             let request =
                 ApiRequest::change(Method::POST, "/reinitialize", Some(&body)).within(REQUEST_TIMEOUT * 5);
             let reply = match answered(

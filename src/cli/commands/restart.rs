@@ -2,6 +2,7 @@
 
 use super::procedure;
 use super::switchover::warn_of_losses;
+use crate::api::bodies::{RequestBody, RollingRestartBody};
 use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::role::Role;
@@ -97,15 +98,19 @@ impl Restart {
         if at.is_some() && cluster.is_paused() {
             return Err(refused!("Can't schedule restart in the paused state"));
         }
-        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         let body = object([json!({
             "restart_pending": self.pending.then_some(true),
             "postgres_version": (!version.is_empty()).then_some(version),
             "schedule": at,
             "timeout": self.timeout,
-            "members": self.rolling.then_some(names),
         })]);
         if self.rolling {
+            let names = members.into_iter().map(|member| member.name).collect();
+            let body = RollingRestartBody {
+                restart: body,
+                members: Some(names),
+            }
+            .to_json();
             let status = procedure::run(
                 &mut cluster,
                 (Method::POST, "/rolling-restart", &body),
@@ -214,7 +219,11 @@ pub(super) async fn apply_pending(
     if cluster.members().len() > 1 {
         warn_of_losses(cluster, console).await;
     }
-    let body = json!({"restart_pending": true});
+    let body = RollingRestartBody {
+        restart: json!({"restart_pending": true}),
+        members: None,
+    }
+    .to_json();
     let status = procedure::run(
         cluster,
         (Method::POST, "/rolling-restart", &body),

@@ -2,6 +2,7 @@
 
 use super::procedure::{conclude, fetch, run, show};
 use super::strict::{self, StrictChoice};
+use crate::api::bodies::{RequestBody, RestoreBody, RestoreOptions, timestamp};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
 use crate::cli::output::table::Table;
@@ -10,7 +11,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use jiff::{Span, Timestamp, ZonedDateTime};
-use matriarch_core::cluster::{RecoveryTarget, RestoreMode};
+use matriarch_core::cluster::{MemberName, RecoveryTarget, Repo, RestoreMode, Revision, Timeline};
 use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Finding, MOST};
 use matriarch_core::procedure::status::{ProcedureStatus, RestoreStatus, RunState};
 use serde_json::{Value, json};
@@ -156,10 +157,10 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    async fn send(&mut self, body: &Value) -> Result<ProcedureStatus, CliError> {
+    async fn send(&mut self, body: &RestoreBody) -> Result<ProcedureStatus, CliError> {
         run(
             &mut self.cluster,
-            (Method::POST, "/restore", body),
+            (Method::POST, "/restore", &body.to_json()),
             |_| false,
             self.console,
         )
@@ -201,19 +202,27 @@ impl Session<'_, '_> {
     async fn start(&mut self, options: &RestoreCommand, to: &str) -> Result<CommandStatus, CliError> {
         let target = RecoveryTarget::parse(to, Some(&ZonedDateTime::now()))
             .map_err(|why| CliError::Usage(why.to_string()))?;
-        let (key, value) = field(&target);
         if let RecoveryTarget::Time(us) = target {
             self.console.say(&format!("Target: {} ({target})", local(us)))?;
         }
         if !options.side_copy && !options.no_cutover {
             self.decide_strict().await?;
         }
-        let action = match (options.side_copy, options.in_place) {
-            (true, _) => "side-copy",
-            (_, true) => self.confirm(IN_PLACE, "Restore in place?").map(|()| "in-place")?,
-            _ => "cluster",
+        let copy = RestoreOptions {
+            member: options.member.clone().map(MemberName),
+            timeline: options.timeline.map(Timeline),
+            port: options.port,
+            repo: options.repo.and_then(Repo::numbered),
+            target,
         };
-        let body = json!({"action": action, "member": options.member, "timeline": options.timeline, "port": options.port, "repo": options.repo, key: value});
+        let body = if options.side_copy {
+            RestoreBody::SideCopy(copy)
+        } else if options.in_place {
+            self.confirm(IN_PLACE, "Restore in place?")?;
+            RestoreBody::InPlace(copy)
+        } else {
+            RestoreBody::Cluster(copy)
+        };
         let status = self.send(&body).await?;
         let result = conclude(&status, RunState::Succeeded, self.console)?;
         if options.side_copy || options.no_cutover || status.has_ended() {
@@ -247,14 +256,14 @@ impl Session<'_, '_> {
             .as_ref()
             .and_then(|restore| restore.timeline)
             .ok_or_else(|| refused!("the copy is not ready"))?;
-        let body = json!({"action": "cutover", "timeline": timeline});
+        let body = RestoreBody::Cutover { timeline };
         if self.suspends_strict != Some(true) {
             return self.send(&body).await;
         }
         let is_committed = |status: &ProcedureStatus| status.phase == "exchange";
         strict::run_suspending(
             &mut self.cluster,
-            (Method::POST, "/restore", &body),
+            (Method::POST, "/restore", &body.to_json()),
             is_committed,
             self.console,
         )
@@ -279,7 +288,7 @@ impl Session<'_, '_> {
         };
         self.confirm(&(warning + in_place), "Return to the state before the restore?")?;
         if !restore.is_rollback {
-            status = self.send(&json!({"action": "rollback"})).await?;
+            status = self.send(&RestoreBody::Rollback).await?;
         }
         if status.restore.as_ref().is_some_and(|restore| restore.is_rollback) {
             status = self.send_cutover(&status).await?;
@@ -307,11 +316,11 @@ impl Session<'_, '_> {
             let warning = "This keeps the restored data. The former data then remains only in the repository, until its backups expire.";
             self.confirm(warning, "End the option of a rollback?")?;
         }
-        let only = running
-            .first()
-            .filter(|_| running.len() == 1)
-            .map(|(status, _)| status.id.0);
-        let status = self.send(&json!({"action": "finish", "id": id.or(only)})).await?;
+        let id = match &running[..] {
+            [(only, _)] => Some(only.id),
+            _ => id.map(Revision),
+        };
+        let status = self.send(&RestoreBody::Finish { id }).await?;
         let wanted = if status.state == RunState::Canceled {
             RunState::Canceled
         } else {
@@ -350,8 +359,13 @@ impl Session<'_, '_> {
                 local(since_us)
             )));
         }
-        let time = |us| field(&RecoveryTarget::Time(us)).1;
-        let body = json!({"action": "find", "since": time(since_us), "until": until_us.map(time), "name": options.name, "min_rows": min_rows});
+        let body = RestoreBody::Find {
+            since_us,
+            until_us,
+            name: options.name.clone(),
+            min_rows,
+        }
+        .to_json();
         let spinner = self.console.spinner("reading the archived WAL");
         let reply = self
             .cluster
@@ -365,7 +379,14 @@ impl Session<'_, '_> {
             serde_json::from_str(&reply.text).map_err(|_| CliError::Refused(reply.text))?;
         let text = match findings.last() {
             _ if options.json => {
-                let object = |found: &Finding| json!({"time": field(&RecoveryTarget::Time(found.at_us)).1, "operation": found.operation, "objects": found.objects, "target": found.target.to_string()});
+                let object = |found: &Finding| {
+                    json!({
+                        "time": timestamp(found.at_us),
+                        "operation": found.operation,
+                        "objects": found.objects,
+                        "target": found.target.to_string(),
+                    })
+                };
                 format!("{}\n", findings.iter().map(object).collect::<Value>())
             }
             None => format!(
@@ -432,25 +453,10 @@ fn local(us: i64) -> String {
         .to_string()
 }
 
-/// The key and the value of a target in `POST /restore`.
-fn field(target: &RecoveryTarget) -> (&'static str, Value) {
-    match target {
-        RecoveryTarget::Time(us) => (
-            "time",
-            Timestamp::from_microsecond(*us)
-                .unwrap_or_default()
-                .to_string()
-                .into(),
-        ),
-        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string().into()),
-        RecoveryTarget::Name(name) => ("name", name.as_str().into()),
-        RecoveryTarget::Latest | RecoveryTarget::End(_) => ("latest", true.into()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::bodies::target_entry;
 
     #[test]
     fn a_target_is_never_guessed() {
@@ -461,7 +467,7 @@ mod tests {
             .to_zoned_datetime(zone);
         let read = |text| {
             RecoveryTarget::parse(text, Some(&now))
-                .map(|target| field(&target))
+                .map(|target| target_entry(&target))
                 .map_or("error".to_owned(), |(key, value)| format!("{key} {value}"))
         };
         assert_eq!(read("10:41"), r#"time "2026-10-25T09:41:00Z""#);

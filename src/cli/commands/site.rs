@@ -3,6 +3,7 @@
 //! `site switch` only carries tokens between the two clusters, each of which records its own half. So it can be repeated at any point.
 
 use super::procedure;
+use crate::api::bodies::{PromoteBody, RequestBody, SiteBody};
 use crate::cli::client::Client;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::rest_client::ApiRequest;
@@ -108,12 +109,12 @@ impl SiteCommand {
                     "this cluster has no unused token. Hint: after `demote-cluster`, issue one with --to ID"
                 )
             })?),
-            Action::Token { to: Some(id) } => Some(post(&cluster, "/site", &json!({"issue": id})).await?),
-            Action::Decline { token } => Some(post(&cluster, "/site", &json!({"decline": token})).await?),
+            Action::Token { to: Some(id) } => Some(post(&cluster, "/site", SiteBody::Issue(id)).await?),
+            Action::Decline { token } => Some(post(&cluster, "/site", SiteBody::Decline(token)).await?),
             Action::Forget { id } => {
                 console.say(&format!(
                     "Success: {}",
-                    post(&cluster, "/site", &json!({"forget": id})).await?
+                    post(&cluster, "/site", SiteBody::Forget(id)).await?
                 ))?;
                 None
             }
@@ -187,12 +188,9 @@ impl Switch {
             (true, false, _) => {}
         }
         // An invalid request shows whether the credentials are accepted.
-        let reply = there
-            .send_any(
-                None,
-                &ApiRequest::change(Method::POST, "/site", Some(&json!({"issue": ""}))),
-            )
-            .await?;
+        let invalid = SiteBody::Issue(String::new()).to_json();
+        let request = ApiRequest::change(Method::POST, "/site", Some(&invalid));
+        let reply = there.send_any(None, &request).await?;
         if reply.status != 400 {
             return Err(refused!(
                 "{other} does not accept changes: {}. Hint: give --to a file with its REST API credentials",
@@ -263,7 +261,7 @@ impl Switch {
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
         let token = repeat(STEP_MS, async || {
-            post(here, "/site", &json!({"issue": other.id})).await
+            post(here, "/site", SiteBody::Issue(other.id.to_string())).await
         })
         .await?;
         let generation = |token: &str| token.parse::<SiteToken>().ok().map(|token| token.generation);
@@ -271,7 +269,7 @@ impl Switch {
             (
                 here,
                 repeat(STEP_MS, async || {
-                    post(there, "/site", &json!({"decline": token})).await
+                    post(there, "/site", SiteBody::Decline(token.clone())).await
                 })
                 .await?,
             )
@@ -289,7 +287,7 @@ impl Switch {
         repeat(STEP_MS, async || match status(next).await?.cluster.role {
             // The response to an earlier attempt was lost.
             ClusterRole::Primary => Ok(()),
-            _ => post(next, "/promote-cluster", &json!({"token": token}))
+            _ => post(next, "/promote-cluster", PromoteBody::Token(token.clone()))
                 .await
                 .map(drop),
         })
@@ -401,11 +399,12 @@ async fn status(cluster: &mut Cluster) -> Result<SiteStatus, CliError> {
     cluster.get("/site").await?.parse("the status of the site")
 }
 
-async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<String, CliError> {
+async fn post(cluster: &Cluster, path: &str, body: impl RequestBody) -> Result<String, CliError> {
+    let body = body.to_json();
     let reply = cluster
         .send_any(
             None,
-            &ApiRequest::change(Method::POST, path, Some(body)).within(REQUEST_TIMEOUT),
+            &ApiRequest::change(Method::POST, path, Some(&body)).within(REQUEST_TIMEOUT),
         )
         .await?;
     match (reply.status, reply.outcome) {

@@ -1,6 +1,6 @@
 //! `switchover`, and what `failover` shares with it; prompts for what the arguments do not say.
 
-use crate::api::object;
+use crate::api::bodies::RequestBody;
 use crate::cli::args::schedule;
 use crate::cli::cluster::{Cluster, Member};
 use crate::cli::output::console::{Console, Spinner, local_time};
@@ -11,7 +11,6 @@ use axum::http::Method;
 use clap::Args;
 use matriarch_core::cluster::{ResultCode, SwitchoverRequest};
 use matriarch_core::procedure::status::Procedures;
-use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -132,7 +131,7 @@ impl Switchover {
         let to = candidate.and_then(|name| cluster.members().into_iter().find(|m| m.name == name));
         let first = cluster.leader().or(to);
         let path = format!("/{}", self.kind.word());
-        let body = body(request);
+        let body = request.to_json();
         let api_request = ApiRequest::change(Method::POST, &path, Some(&body)).within(REQUEST_TIMEOUT);
         let spinner = console.spinner(&format!("waiting for the {}", self.kind.word()));
         tokio::select! {
@@ -301,16 +300,6 @@ pub(super) async fn warn_of_losses(cluster: &Cluster, console: &mut Console<'_>)
     for line in lines.lines() {
         console.note(&format!("warning: {line}"));
     }
-}
-
-/// The body of the request; it has only the keys that are set.
-fn body(request: &SwitchoverRequest) -> Value {
-    object([json!({
-        "leader": request.leader,
-        "candidate": request.candidate,
-        "scheduled_at": request.scheduled_at,
-        "accept_data_loss": request.accept_data_loss.then_some(true),
-    })])
 }
 
 /// Whether the request was refused because it could lose commits.

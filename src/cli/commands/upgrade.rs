@@ -1,6 +1,7 @@
 //! `upgrade check|start|status|cutover|rollback|finish`: starts and watches the steps of a major upgrade.
 
 use super::procedure::{conclude, fetch, run, show};
+use crate::api::bodies::{RequestBody, UpgradeBody};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
@@ -14,7 +15,7 @@ use matriarch_core::procedure::status::{ProcedureStatus, RunState};
 use matriarch_core::procedure::upgrade::differences::is_accepted;
 use matriarch_core::procedure::upgrade::responses::{Check, Comparison};
 use matriarch_core::text::one_line;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -127,7 +128,13 @@ impl UpgradeCommand {
                     "Stop the primary and upgrade it in place now? There is no rollback; make sure that you have a backup.",
                     console,
                 )?;
-                let body = json!({"action": "start", "to": to, "port": port, "in_place": in_place, "accept": accept});
+                let body = UpgradeBody::Start {
+                    to,
+                    port,
+                    in_place,
+                    accept,
+                }
+                .to_json();
                 let status = run(
                     &mut cluster,
                     (Method::POST, "/upgrade", &body),
@@ -187,7 +194,7 @@ impl UpgradeCommand {
                 confirm(force, question, console)?;
                 let status = run(
                     &mut cluster,
-                    (Method::POST, "/upgrade", &json!({"action": "finish"})),
+                    (Method::POST, "/upgrade", &UpgradeBody::Finish.to_json()),
                     |_| false,
                     console,
                 )
@@ -265,8 +272,13 @@ async fn cut_over(
     accepted: &[String],
     console: &mut Console<'_>,
 ) -> Result<CommandStatus, CliError> {
-    let body =
-        json!({"action": if rollback { "rollback" } else { "cutover" }, "accept_difference": accepted});
+    let accept_difference = accepted.to_vec();
+    let body = if rollback {
+        UpgradeBody::Rollback { accept_difference }
+    } else {
+        UpgradeBody::Cutover { accept_difference }
+    };
+    let body = body.to_json();
     let is_over =
         |status: &ProcedureStatus| status.upgrade.as_ref().is_none_or(|upgrade| !upgrade.in_cutover);
     let status = run(cluster, (Method::POST, "/upgrade", &body), is_over, console).await?;
@@ -314,7 +326,7 @@ async fn check(
     accepted: Option<&[String]>,
     console: &mut Console<'_>,
 ) -> Result<CommandStatus, CliError> {
-    let body = json!({"action": "check", "to": to, "in_place": in_place});
+    let body = UpgradeBody::Check { to, in_place }.to_json();
     let mut seconds = None;
     let [mut blocks, mut consents, mut notes]: [Findings; 3] = Default::default();
     let mut names = BTreeSet::new();
@@ -379,7 +391,7 @@ async fn compare(
     let Some(primary) = cluster.leader() else {
         return Err(CliError::Refused("This cluster has no leader".to_owned()));
     };
-    let body = json!({"action": "compare"});
+    let body = UpgradeBody::Compare.to_json();
     let reply = {
         let _spinner = console.spinner("comparing all rows");
         cluster.send(&primary, &request(&body)).await
