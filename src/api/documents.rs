@@ -1,5 +1,6 @@
 //! The JSON documents: status, cluster, history and configuration, with Patroni's keys in Patroni's order.
 
+use super::responses::{ClusterDocument, ClusterMember};
 use super::view::View;
 use super::wire::dumps;
 use matriarch_base::clock;
@@ -36,7 +37,7 @@ fn flag(is_set: bool) -> Option<bool> {
 }
 
 /// A list that is present only if it has items.
-pub(super) fn list<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
+fn list<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
     Some(Vec::from_iter(items)).filter(|items| !items.is_empty())
 }
 
@@ -63,7 +64,7 @@ pub fn status_document(facts: &Facts, now: Moment) -> String {
         "revision": facts.state.revision.0,
         "raft_leader": facts.raft.leader.as_ref().map(MemberName::as_str),
     });
-    if let (Some(why), Some(ours)) = (trouble(facts, now), ours.as_object_mut()) {
+    if let (Some(why), Some(ours)) = (stale_reason(facts, now), ours.as_object_mut()) {
         ours.insert("trouble".into(), why.into());
     }
     let daemon = json!({
@@ -72,7 +73,12 @@ pub fn status_document(facts: &Facts, now: Moment) -> String {
         "watchdog_failed": flag(facts.vitals.guard.is_some_and(|guard| guard.barred)),
         "matriarch": ours,
     });
-    let restart = postgres.map(pending_restart).unwrap_or_default();
+    let restart = match postgres.map(restart_reasons) {
+        Some(reasons) if !reasons.is_empty() => {
+            json!({"pending_restart": true, "pending_restart_reason": reasons})
+        }
+        _ => Value::Null,
+    };
     dumps(&object([server, cluster, restart, daemon]))
 }
 
@@ -137,20 +143,16 @@ fn walsender(sender: &WalSender) -> Value {
     })
 }
 
-/// The keys of a pending restart; null if there is none.
-fn pending_restart(postgres: &PostgresReport) -> Value {
-    if postgres.pending_restart.is_empty() {
-        return Value::Null;
-    }
-    let reasons: Value = postgres
+/// The old and the new value of each parameter that waits for a restart.
+fn restart_reasons(postgres: &PostgresReport) -> Map<String, Value> {
+    postgres
         .pending_restart
         .iter()
         .map(|(name, old, new)| {
             let [old, new] = [old, new].map(|value| config::shown_parameter(name, value));
-            (name, json!({"old_value": old, "new_value": new}))
+            (name.clone(), json!({"old_value": old, "new_value": new}))
         })
-        .collect();
-    json!({"pending_restart": true, "pending_restart_reason": reasons})
+        .collect()
 }
 
 fn scheduled_restart(report: &Report) -> Option<Value> {
@@ -170,7 +172,7 @@ pub(super) fn shown_tags(text: &str) -> Option<Value> {
 pub fn cluster_document(facts: &Facts, now: Moment) -> String {
     let view = View { facts, now };
     let primary = view.primary_location();
-    let members: Vec<Value> = facts
+    let members = facts
         .state
         .members
         .iter()
@@ -185,16 +187,17 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
         })
         .collect();
     let all = facts.state.members.values();
-    dumps(&object([json!({
-        "members": members,
-        "unreachable": list(all.filter_map(|member| unreachable_member(&view, member))),
-        "trouble": trouble(facts, now),
-        // Not in Patroni.
-        "conditions": list(conditions(&health::assess(facts, now))),
-        "pause": flag(facts.state.pause.is_on()),
-        "scheduled_switchover": scheduled_switchover(facts),
-        "scope": facts.scope.as_str(),
-    })]))
+    dumps(&ClusterDocument {
+        members,
+        unreachable: all
+            .filter_map(|member| unreachable_member(&view, member))
+            .collect(),
+        stale_reason: stale_reason(facts, now),
+        conditions: conditions(&health::assess(facts, now)),
+        pause: facts.state.pause.is_on(),
+        scheduled_switchover: scheduled_switchover(facts),
+        scope: facts.scope.clone(),
+    })
 }
 
 /// `GET /status`: the result of the health model.
@@ -214,7 +217,7 @@ pub(super) fn conditions(health: &Health) -> Vec<Value> {
 }
 
 /// Why this node's documents may be out of date.
-pub(super) fn trouble(facts: &Facts, now: Moment) -> Option<String> {
+pub(super) fn stale_reason(facts: &Facts, now: Moment) -> Option<String> {
     health::lost_contact(facts, now).map(|condition| condition.message)
 }
 
@@ -258,9 +261,8 @@ fn leader_word(facts: &Facts) -> &'static str {
 }
 
 /// A member that no longer sends reports: its address, and for how long it has been silent, if known.
-fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
+fn unreachable_member(view: &View<'_>, member: &Member) -> Option<ClusterMember> {
     let name = &member.info.name;
-    let endpoint = member.info.postgres.as_ref()?;
     let silent_ms = match view.report(name) {
         Some((_, age_ms)) => Some(age_ms),
         // This daemon has just started and may not have received any report yet.
@@ -277,50 +279,61 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
             .iter()
             .all(|id| raft.voter_ids.contains(id))
         && !raft.silent_voters.contains(&name.0);
-    Some(object([json!({
-        "name": name.as_str(),
-        "role": if view.leads(name) { leader_word(view.facts) } else { "replica" },
-        "state": if is_heard { "unknown" } else { "unreachable" },
-        "site": member.info.site,
-        "api_url": member.info.api_url,
-        "host": endpoint.host,
-        "port": endpoint.port,
-        "tags": shown_tags(&member.info.tags.shown),
-        "silent_s": silent_ms.map(|ms| ms / 1_000),
-    })]))
+    let role = if view.leads(name) {
+        leader_word(view.facts)
+    } else {
+        "replica"
+    };
+    let state = if is_heard { "unknown" } else { "unreachable" };
+    let silence = silent_ms.map(|ms| ("silent_s".to_owned(), json!(ms / 1_000)));
+    Some(ClusterMember {
+        details: Map::from_iter(silence),
+        ..registered_member(member, role, state)?
+    })
 }
 
-fn cluster_member(member: &Member, report: &Report, role: &str, primary: Option<Lsn>) -> Option<Value> {
-    let is_leader = matches!(role, "leader" | "standby_leader");
-    let endpoint = member.info.postgres.as_ref()?;
+/// The keys that need no report; `None` for a witness.
+fn registered_member(member: &Member, role: &str, state: &str) -> Option<ClusterMember> {
+    let info = &member.info;
+    let endpoint = info.postgres.as_ref()?;
+    Some(ClusterMember {
+        name: info.name.as_str().to_owned(),
+        role: role.to_owned(),
+        state: state.to_owned(),
+        site: info.site.clone(),
+        api_url: Some(info.api_url.clone()),
+        host: Some(endpoint.host.clone()),
+        port: Some(endpoint.port),
+        tags: shown_tags(&info.tags.shown),
+        ..ClusterMember::default()
+    })
+}
+
+fn cluster_member(
+    member: &Member,
+    report: &Report,
+    role: &str,
+    primary: Option<Lsn>,
+) -> Option<ClusterMember> {
     let postgres = report.postgres.as_ref()?;
-    let running = postgres.state == PostgresState::Running;
-    let replication = postgres
-        .replication_state
-        .as_deref()
-        .filter(|_| running && role != "leader");
-    let server = json!({
-        "name": member.info.name.as_str(),
-        "role": role,
-        "state": replication.unwrap_or(postgres.state.word()),
-        "site": member.info.site,
-        "api_url": member.info.api_url,
-        "host": endpoint.host,
-        "port": endpoint.port,
-        // Patroni publishes `postgresql.proxy_address` under this key.
-        "proxy_url": member.info.pooler.as_ref().map(|pooler| format!("postgres://{pooler}/postgres")),
-        "timeline": postgres.timeline.map(|timeline| timeline.0),
-    });
-    let daemon = json!({
-        "scheduled_restart": scheduled_restart(report),
-        "tags": shown_tags(&member.info.tags.shown),
-    });
-    let positions = if is_leader {
-        Value::Null
-    } else {
-        positions(postgres, primary)
+    let state = match postgres.replication_state.as_deref() {
+        Some(replication) if postgres.state == PostgresState::Running && role != "leader" => replication,
+        _ => postgres.state.word(),
     };
-    Some(object([server, pending_restart(postgres), daemon, positions]))
+    let details = match role {
+        "leader" | "standby_leader" => Map::new(),
+        _ => entries([positions(postgres, primary)]).collect(),
+    };
+    let pooler = member.info.pooler.as_ref();
+    Some(ClusterMember {
+        proxy_url: pooler.map(|pooler| format!("postgres://{pooler}/postgres")),
+        timeline: postgres.timeline,
+        pending_restart: !postgres.pending_restart.is_empty(),
+        pending_restart_reason: restart_reasons(postgres),
+        scheduled_restart: scheduled_restart(report),
+        details,
+        ..registered_member(member, role, state)?
+    })
 }
 
 /// The WAL positions of a standby, and their distances from that of the primary.

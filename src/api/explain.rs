@@ -2,7 +2,7 @@
 //!
 //! Not in Patroni; made for `matriarch explain` and for people. `responses.rs` describes the keys.
 
-use super::documents::{conditions, iso_time, trouble};
+use super::documents::{conditions, iso_time, stale_reason};
 use super::explain_sync;
 use super::responses::{
     ChangeEntry, EventEntry, ExplainDocument, LeaseStatus, MemberStatus, PrimaryStatus, RaftSummary,
@@ -69,7 +69,7 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
             .filter_map(|event| change(facts, event))
             .collect(),
         procedures: state.running().map(procedure_line).collect(),
-        trouble: trouble(facts, now),
+        stale_reason: stale_reason(facts, now),
         conditions: conditions(&health::assess(facts, now)),
     })
 }

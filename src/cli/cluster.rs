@@ -2,22 +2,31 @@
 
 use super::args::target::{ClusterAddress, Target};
 use super::client::{Answer, Client};
-use super::document::{array, flag, text};
 use super::error::{CliError, refused};
 use super::output::console::Console;
 use super::output::member_table::Members;
 use super::output::rows::Format;
+use crate::api::responses::{ClusterDocument, ClusterMember, MemberStatus, NodeStatus};
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
+use matriarch_core::config::POSTGRES_PORT;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
 /// A reachable cluster and its latest `/cluster` document.
 pub(super) struct Cluster {
     client: Client,
-    document: Value,
+    listing: Listing,
+    system_id: Option<String>,
+}
+
+/// A `/cluster` document.
+struct Listing {
+    parsed: ClusterDocument,
+    /// As it was received, for display.
+    raw: Value,
     /// Whether the node that was asked first could not confirm that it is up to date.
     is_stale: bool,
-    system_id: Option<String>,
 }
 
 /// One member of the `/cluster` document.
@@ -70,13 +79,9 @@ impl Cluster {
     ) -> Result<Self, CliError> {
         let address = target.resolve(console)?;
         let found = Self::connect(&address, console).await?;
-        let all = ["members", "unreachable"].map(|list| array(&found.document, list));
         let is_member = |name: &&str| {
-            *name != found.name()
-                && all
-                    .into_iter()
-                    .flatten()
-                    .any(|member| text(member, "name") == *name)
+            let mut all = found.listing.parsed.with_unreachable();
+            *name != found.name() && all.any(|member| member.name == *name)
         };
         // Only the configuration file shows that this is the intended cluster.
         match first.filter(is_member).zip(address.scope.as_deref()) {
@@ -90,7 +95,7 @@ impl Cluster {
 
     async fn connect(address: &ClusterAddress, console: &mut Console<'_>) -> Result<Self, CliError> {
         let found = Self::of_client(Client::new(address)).await?;
-        if found.is_stale {
+        if found.listing.is_stale {
             console.note("Warning: the node has no response from the Raft leader, so its information may be out of date");
         }
         Ok(found)
@@ -98,7 +103,7 @@ impl Cluster {
 
     /// Must be checked before the document is taken as proof that there is nothing to do.
     pub(super) fn require_current(&self) -> Result<(), CliError> {
-        if self.is_stale {
+        if self.listing.is_stale {
             Err(refused!(
                 "the current state of the cluster is unknown; nothing was changed. Hint: check `matriarch status`, and try again"
             ))
@@ -119,29 +124,32 @@ impl Cluster {
 
     /// The cluster that the client's nodes belong to.
     pub(super) async fn of_client(mut client: Client) -> Result<Self, CliError> {
-        let (document, is_stale) = members_document(&mut client).await?;
-        for member in array(&document, "members") {
-            client.add_node(text(member, "api_url"));
+        let listing = fetch_listing(&mut client).await?;
+        for member in &listing.parsed.members {
+            client.add_node(member.api_url.as_deref().unwrap_or_default());
         }
-        let status = client.get("/patroni").await?.document;
-        let system_id = status.get("database_system_identifier").and_then(Value::as_str);
+        let status: NodeStatus = client.get("/patroni").await?.parse("the status of a node")?;
         Ok(Self {
-            system_id: system_id.map(str::to_owned),
             client,
-            document,
-            is_stale,
+            listing,
+            system_id: status.database_system_identifier,
         })
     }
 
     /// Fetches the `/cluster` document again.
     pub(super) async fn refresh(&mut self) -> Result<(), CliError> {
-        (self.document, self.is_stale) = members_document(&mut self.client).await?;
+        self.listing = fetch_listing(&mut self.client).await?;
         Ok(())
     }
 
-    /// The `/cluster` document.
+    /// The `/cluster` document, for display.
     pub(super) fn document(&self) -> &Value {
-        &self.document
+        &self.listing.raw
+    }
+
+    /// [`Self::members`] with all their keys.
+    pub(super) fn listed_members(&self) -> &[ClusterMember] {
+        &self.listing.parsed.members
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -154,28 +162,34 @@ impl Cluster {
     }
 
     pub(super) fn name(&self) -> &str {
-        text(&self.document, "scope")
+        &self.listing.parsed.scope
     }
 
     /// Whether it is in maintenance mode.
     pub(super) fn is_paused(&self) -> bool {
-        flag(&self.document, "pause")
+        self.listing.parsed.pause
     }
 
     /// Whether a switchover is scheduled.
     pub(super) fn plans_switchover(&self) -> bool {
-        self.document.get("scheduled_switchover").is_some()
+        self.listing.parsed.scheduled_switchover.is_some()
     }
 
     /// All members, in the document's order.
     pub(super) fn members(&self) -> Vec<Member> {
-        array(&self.document, "members").iter().map(member).collect()
+        self.listed_members().iter().map(Member::from).collect()
     }
 
     /// [`Self::members`], and also the witnesses and the unreachable members.
     pub(super) async fn all_members(&self) -> Result<Vec<Member>, CliError> {
+        // Only this key is read, because `check` must also find the members of a cluster that is too old.
+        #[derive(Deserialize)]
+        struct Explained {
+            members: Vec<MemberStatus>,
+        }
         let answer = self.client.clone().get("/explain").await?;
-        Ok(array(&answer.document, "members").iter().map(member).collect())
+        let explained: Explained = answer.parse("a list of members")?;
+        Ok(explained.members.into_iter().map(Member::from).collect())
     }
 
     pub(super) fn leader(&self) -> Option<Member> {
@@ -186,7 +200,7 @@ impl Cluster {
     pub(super) fn table(&self, format: Format) -> String {
         let members = Members {
             name: self.name(),
-            cluster: &self.document,
+            cluster: self.document(),
             witnesses: &[],
         };
         members.render(self.system_id(), false, format)
@@ -232,57 +246,73 @@ impl Cluster {
     }
 }
 
-/// The best `/cluster` document, and whether the first one was stale.
-async fn members_document(client: &mut Client) -> Result<(Value, bool), CliError> {
+/// The best `/cluster` document.
+async fn fetch_listing(client: &mut Client) -> Result<Listing, CliError> {
     let answer = client.get("/cluster").await?;
-    let is_list = |document: &Value| matches!(document.get("members"), Some(Value::Array(_)));
-    if !is_list(&answer.document) {
-        return Err(CliError::Answer {
-            url: answer.url,
-            what: "a list of members",
-        });
-    }
-    if answer.document.get("trouble").is_none() {
-        return Ok((answer.document, answer.is_stale));
+    let first = Listing {
+        parsed: answer.parse("a list of members")?,
+        raw: answer.document,
+        is_stale: answer.is_stale,
+    };
+    if first.parsed.stale_reason.is_none() {
+        return Ok(first);
     }
     // That node is isolated, or there is no majority: then no other node has a better document.
-    let others = ["members", "unreachable"].map(|list| array(&answer.document, list));
     let mut requests = JoinSet::new();
-    for member in others.into_iter().flatten() {
+    for url in first
+        .parsed
+        .with_unreachable()
+        .filter_map(|member| member.api_url.clone())
+    {
         let client = client.clone();
-        let url = text(member, "api_url").to_owned();
         requests.spawn(async move { client.get_from(&url, "/cluster").await });
     }
     while let Some(result) = requests.join_next().await {
-        if let Ok(Ok(document)) = result
-            // A node that has not joined the group knows no members, and so no trouble either.
-            && !array(&document, "members").is_empty()
-            && document.get("trouble").is_none()
+        if let Ok(Ok(raw)) = result
+            && let Ok(parsed) = ClusterDocument::deserialize(&raw)
+            // A node that has not joined the group knows no members, and does not report that it is out of date.
+            && !parsed.members.is_empty()
+            && parsed.stale_reason.is_none()
         {
-            return Ok((document, answer.is_stale));
+            return Ok(Listing { parsed, raw, ..first });
         }
     }
-    Ok((answer.document, answer.is_stale))
+    Ok(first)
 }
 
-fn member(value: &Value) -> Member {
-    let tag = |key: &str| value.get("tags").and_then(|tags| tags.get(key));
-    let port = value.get("port").and_then(Value::as_u64);
-    // `nofailover` takes precedence over `failover_priority`.
-    let nofailover = match tag("nofailover").and_then(Value::as_bool) {
-        Some(word) => word,
-        None => tag("failover_priority")
-            .and_then(Value::as_i64)
-            .is_some_and(|priority| priority <= 0),
-    };
-    Member {
-        name: text(value, "name").to_owned(),
-        role: text(value, "role").to_owned(),
-        url: text(value, "api_url").to_owned(),
-        host: text(value, "host").to_owned(),
-        port: port.and_then(|port| u16::try_from(port).ok()).unwrap_or(5432),
-        pending_restart: flag(value, "pending_restart"),
-        scheduled_restart: value.get("scheduled_restart").is_some(),
-        nofailover,
+impl From<&ClusterMember> for Member {
+    fn from(member: &ClusterMember) -> Self {
+        let priority = member.tag("failover_priority").and_then(Value::as_i64);
+        // `nofailover` takes precedence over `failover_priority`.
+        let nofailover = match member.tag("nofailover").and_then(Value::as_bool) {
+            Some(is_set) => is_set,
+            None => priority.is_some_and(|priority| priority <= 0),
+        };
+        Self {
+            name: member.name.clone(),
+            role: member.role.clone(),
+            url: member.api_url.clone().unwrap_or_default(),
+            host: member.host.clone().unwrap_or_default(),
+            port: member.port.unwrap_or(POSTGRES_PORT),
+            pending_restart: member.pending_restart,
+            scheduled_restart: member.scheduled_restart.is_some(),
+            nofailover,
+        }
+    }
+}
+
+/// `/explain` has only the name, the addresses and PostgreSQL's role.
+impl From<MemberStatus> for Member {
+    fn from(member: MemberStatus) -> Self {
+        Self {
+            name: member.name.0,
+            role: member.role.unwrap_or_default(),
+            url: member.api_url,
+            host: member.host.unwrap_or_default(),
+            port: member.port.unwrap_or(POSTGRES_PORT),
+            pending_restart: false,
+            scheduled_restart: false,
+            nofailover: false,
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! Access to JSON documents of other nodes: a missing value, or one of another type, reads as empty.
+//! Access to JSON documents for display: a missing value, or one of another type, reads as empty.
+//!
+//! A command that bases a decision on a document parses it into its type instead; see `api::responses`.
 
 use matriarch_core::cluster::Condition;
 use matriarch_core::text::one_line;

@@ -46,7 +46,7 @@ impl Bootstrap {
             reason => reason,
         };
         console.say(&format!("Cluster {name}: {reason}"))?;
-        let creates_group = standing.rule == "no-group";
+        let creates_group = standing.is_without_group();
         if self.without.is_empty() && !creates_group {
             return Ok(CommandStatus::Refused);
         }

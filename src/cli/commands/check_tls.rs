@@ -72,9 +72,12 @@ pub(super) fn server(
         return None;
     }
     let files = server_files(config, settings, postgres)?;
-    let mut unusable = Certificates::read(config, Vec::from_iter(files.clone())).unusable;
-    unusable
-        .retain(|why| why.starts_with("postgresql.parameters.") || why.contains("PostgreSQL's certificate"));
+    // The files that the node file names are checked elsewhere.
+    let without_files = Config {
+        pem_files: Vec::new(),
+        ..config.clone()
+    };
+    let unusable = Certificates::read(&without_files, Vec::from_iter(files.clone())).unusable;
     if !unusable.is_empty() {
         findings.has_unusable_tls = true;
         findings.errors.extend(unusable);

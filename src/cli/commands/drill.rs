@@ -2,6 +2,7 @@
 //!
 //! Every step is an ordinary switchover or an ordinary crash, so the cluster completes it without this command.
 
+use super::procedure;
 use crate::api::bodies::RequestBody;
 use crate::api::responses::ExplainDocument;
 use crate::cli::output::table::Table;
@@ -21,6 +22,7 @@ use matriarch_core::cluster::{
 use matriarch_core::config::{self, Config};
 use matriarch_core::connect::Route;
 use matriarch_core::health::Health;
+use matriarch_core::procedure::status::ProcedureStatus;
 use matriarch_postgres::{DrillSetup, Postgres, PostgresError};
 use serde::Serialize;
 use std::time::Duration;
@@ -149,6 +151,15 @@ fn names(hosts: &[Endpoint]) -> Vec<String> {
     hosts.iter().map(ToString::to_string).collect()
 }
 
+/// A backup is repeated, and a restore test survives a change of primary. A scheduled switchover has a refusal of its own.
+fn blocks_drill(status: &ProcedureStatus) -> bool {
+    !status.has_ended()
+        && !matches!(
+            status.kind.as_str(),
+            "backup" | "restore-test" | "switchover" | "failover"
+        )
+}
+
 fn failed(why: PostgresError) -> CliError {
     refused!("{why}")
 }
@@ -236,13 +247,13 @@ impl Drill {
         if let Some(why) = now.obstacle() {
             return Err(refused!("{why}. Hint: see `matriarch status`"));
         }
-        // A backup is repeated, and a restore test survives a change of primary.
-        let mut procedures = now.explained.procedures.iter();
-        if let Some(running) =
-            procedures.find(|line| !line.starts_with("backup") && !line.starts_with("restore-test"))
-        {
+        let procedures = procedure::fetch(&mut run.cluster).await?.procedures;
+        if let Some(running) = procedures.iter().find(|status| blocks_drill(status)) {
             return Err(refused!(
-                "a procedure is running: {running}. Hint: wait until it has finished; see `matriarch procedure list`"
+                "a procedure is running: {} {}: {}. Hint: wait until it has finished; see `matriarch procedure list`",
+                running.kind,
+                running.id,
+                running.description
             ));
         }
         run.cluster.refresh().await?;

@@ -181,13 +181,13 @@ impl Explanation<'_> {
     }
 
     fn rule(&self) -> String {
-        if let Some(trouble) = self.here.trouble.as_deref() {
-            return self.style.warning(&format!("none: {trouble}"));
+        if let Some(why) = self.here.stale_reason.as_deref() {
+            return self.style.warning(&format!("none: {why}"));
         }
         match self.here.standing.as_ref() {
             Some(standing) => {
                 let rule = format!("{}: {}", standing.rule, standing.reason);
-                let is_own = standing.rule == "no-group";
+                let is_own = standing.is_without_group();
                 match self.here.leader_contact_ms {
                     contact_age if contact_age > OLD_MS && !is_own => {
                         let old = format!("{rule} (as of {} ago)", seconds(contact_age));
@@ -259,7 +259,12 @@ impl Explanation<'_> {
     fn members(&self) -> Table {
         let headings = ["Member", "Promotable", "Details", "Last report"];
         // Without a majority this may be a former primary.
-        let primary = self.here.primary.as_ref().filter(|_| self.here.trouble.is_none());
+        let is_current = self.here.stale_reason.is_none();
+        let primary = if is_current {
+            self.here.primary.as_ref()
+        } else {
+            None
+        };
         let row = |member: &MemberStatus| {
             let (may, why) = verdict(member, primary.is_some_and(|primary| primary.name == member.name));
             let age = member

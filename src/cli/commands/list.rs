@@ -3,7 +3,6 @@
 use crate::api::responses::ExplainDocument;
 use crate::cli::args::watch::WatchOptions;
 use crate::cli::client::Client;
-use crate::cli::document::text;
 use crate::cli::error::{self, CliError};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::{self, Members};
@@ -105,7 +104,7 @@ impl List {
         let explained: ExplainDocument = answer
             .and_then(|answer| serde_json::from_value(answer.document).ok())
             .unwrap_or_default();
-        let answering = text(cluster.document(), "scope");
+        let answering = cluster.name();
         let mut wanted: Vec<&str> = self.cluster.iter().map(String::as_str).collect();
         if wanted.is_empty() {
             wanted.push(scope.unwrap_or(answering));

@@ -1,7 +1,7 @@
 //! `pause` and `resume`: maintenance mode, in which PostgreSQL is left alone.
 
 use super::reload::loop_wait_s;
-use crate::cli::document::flag;
+use crate::api::responses::NodeStatus;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
@@ -110,8 +110,9 @@ async fn wait(cluster: &mut Cluster, paused: bool) -> Vec<String> {
     loop {
         let mut pending = Vec::new();
         for member in members {
-            let status = cluster.get_from(&member, "/patroni").await;
-            if status.map_or(true, |status| flag(&status, "pause") != paused) {
+            let document = cluster.get_from(&member, "/patroni").await.ok();
+            let status = document.and_then(|document| serde_json::from_value::<NodeStatus>(document).ok());
+            if status.is_none_or(|status| status.pause != paused) {
                 pending.push(member);
             }
         }

@@ -2,10 +2,9 @@
 
 use super::restart::answered;
 use crate::api::bodies::{ReinitBody, RequestBody};
-use crate::api::responses::ExplainDocument;
+use crate::api::responses::{ExplainDocument, NodeStatus, is_busy_refusal};
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::document::text;
 use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
@@ -139,7 +138,7 @@ impl Reinit {
                 "Failed: reinitialize for member {name}, status code={}, ({})",
                 reply.status, reply.text
             ))?;
-            let is_busy = reply.text.ends_with("already in progress");
+            let is_busy = is_busy_refusal(&reply.text);
             if force || !is_busy || !console.confirm("Do you want to cancel it and reinitialize anyway?")? {
                 return Ok(CommandStatus::Refused);
             }
@@ -164,8 +163,11 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
         sleep(POLL_INTERVAL).await;
         let mut left = Vec::new();
         for (member, idle) in waiting {
-            let state = cluster.get_from(&member, "/patroni").await;
-            match state.as_ref().map(|status| text(status, "state")) {
+            let state = cluster.get_from(&member, "/patroni").await.map(|document| {
+                serde_json::from_value(document)
+                    .map_or_else(|_| "unknown".to_owned(), |status: NodeStatus| status.state)
+            });
+            match state.as_deref() {
                 Ok("running") => {
                     let line = format!("Reinitialize is completed on: {}", member.name);
                     spinner.suspend(|| console.say(&line))?;

@@ -1,7 +1,7 @@
 //! The choice before a command leaves a strict cluster without a standby: writes wait for one, or strict mode is suspended until then.
 
 use super::procedure;
-use crate::cli::document::{array, text};
+use crate::api::responses::ClusterMember;
 use crate::cli::{CliError, Cluster, Console};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
@@ -68,16 +68,16 @@ pub(super) async fn is_cluster_strict(cluster: &mut Cluster) -> Result<bool, Cli
 
 /// Whether this standby cluster would accept no writes after its promotion, because no member streams that could acknowledge them.
 pub(super) async fn blocks_after_promotion(cluster: &mut Cluster) -> Result<bool, CliError> {
-    let is_ready = |member: &Value| {
-        let tag = |key: &str| member.get("tags").and_then(|tags| tags.get(key));
+    let is_ready = |member: &ClusterMember| {
+        let tag = |key: &str| member.tag(key);
         let is_tagged = ["nosync", "nofailover"].map(tag).contains(&Some(&true.into()));
         let has_no_priority = ["sync_priority", "failover_priority"]
             .map(tag)
             .contains(&Some(&0.into()));
-        let streams = text(member, "role") != "standby_leader" && text(member, "state") == "streaming";
+        let streams = member.role != "standby_leader" && member.state == "streaming";
         streams && !is_tagged && !has_no_priority
     };
-    if array(cluster.document(), "members").iter().any(is_ready) {
+    if cluster.listed_members().iter().any(is_ready) {
         return Ok(false);
     }
     is_cluster_strict(cluster).await

@@ -5,7 +5,6 @@ use crate::api::bodies::{RequestBody, UpgradeBody};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::document::array;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
 use crate::rest_client::ApiRequest;
@@ -215,12 +214,9 @@ impl UpgradeCommand {
 /// Restarts the standbys if they still have the `max_worker_processes` of their target instances, and nothing else is pending.
 async fn restore_workers(cluster: &mut Cluster, console: &mut Console<'_>) -> Result<(), CliError> {
     cluster.refresh().await?;
-    let members = array(cluster.document(), "members").iter();
-    let reasons = members.filter_map(|member| member.get("pending_restart_reason")?.as_object());
-    if !BTreeSet::from_iter(reasons.flat_map(|all| all.keys()))
-        .into_iter()
-        .eq(["max_worker_processes"])
-    {
+    let members = cluster.listed_members().iter();
+    let pending = BTreeSet::from_iter(members.flat_map(|member| member.pending_restart_reason.keys()));
+    if !pending.into_iter().eq(["max_worker_processes"]) {
         return Ok(());
     }
     console

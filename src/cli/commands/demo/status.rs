@@ -1,10 +1,11 @@
 //! State of the demo's nodes, read with the command line's own client.
 
 use super::setup::{DemoNode, Workspace};
+use crate::api::responses::{ClusterDocument, ClusterMember, ExplainDocument};
 use crate::cli::args::target::ClusterAddress;
 use crate::cli::client::Client;
-use crate::cli::document::array;
 use crate::rest_client::Trust;
+use serde::Deserialize;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -70,18 +71,18 @@ pub(super) async fn cluster_view(workspace: &Workspace, system_id: Option<String
         let Ok(Ok(cluster)) = timeout(DEADLINE, client.get_from(url, "/cluster")).await else {
             continue;
         };
-        if !cluster.get("members").is_some_and(Value::is_array) {
+        let Ok(parsed) = ClusterDocument::deserialize(&cluster) else {
             continue;
-        }
+        };
         if view.system_id.is_none()
             && let Ok(Ok(status)) = timeout(DEADLINE, client.get_from(url, "/explain")).await
+            && let Ok(explained) = ExplainDocument::deserialize(&status)
         {
-            view.system_id = status.get("system_id").and_then(Value::as_str).map(str::to_owned);
+            view.system_id = explained.system_id;
         }
-        let is_cut_off = cluster.get("trouble").is_some();
+        let is_cut_off = parsed.stale_reason.is_some();
         if !is_cut_off || view.cluster.is_null() {
-            let lists = ["members", "unreachable"].map(|list| array(&cluster, list));
-            view.members = lists.into_iter().flatten().map(member).collect();
+            view.members = parsed.with_unreachable().map(member).collect();
             view.cluster = cluster;
         }
         if !is_cut_off {
@@ -91,16 +92,13 @@ pub(super) async fn cluster_view(workspace: &Workspace, system_id: Option<String
     view
 }
 
-fn member(value: &Value) -> Member {
-    let text = |key: &str| match value.get(key) {
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Number(number)) => number.to_string(),
-        _ => String::new(),
-    };
+fn member(listed: &ClusterMember) -> Member {
     Member {
-        name: text("name"),
-        role: text("role"),
-        state: text("state"),
-        timeline: text("timeline"),
+        name: listed.name.clone(),
+        role: listed.role.clone(),
+        state: listed.state.clone(),
+        timeline: listed
+            .timeline
+            .map_or_else(String::new, |timeline| timeline.0.to_string()),
     }
 }
