@@ -21,6 +21,15 @@ const LOADERS: [&str; 3] = [
     "src/core/config/backup.rs",
     "src/core/config/reference.rs",
 ];
+/// What may read `/proc`: the guard must not allocate, and `resolver` is shared with `raft/`, which cannot depend on `base`.
+const PROC_READERS: [&str; 3] = ["src/base/proc.rs", "src/guard/", "src/resolver/sockets.rs"];
+/// The paths in it that other files execute, open or write, but do not parse.
+const PROC_HANDLES: [&str; 4] = [
+    "/proc/self/exe\"",
+    "/proc/self/fd/",
+    "/proc/self/autogroup\"",
+    "/oom_score_adj\"",
+];
 const IMPURE: [&str; 12] = [
     "tokio::",
     "std::fs",
@@ -126,6 +135,18 @@ fn an_early_return_is_an_if_statement() {
         .flat_map(code_lines);
     let wrong = Vec::from_iter(lines.filter(|(.., line)| line.contains(".then_some(())?")));
     assert!(wrong.is_empty(), "write `if ... {{ return None; }}`: {wrong:#?}");
+}
+
+#[test]
+fn one_module_reads_proc() {
+    let mut wrong = code_lines("src");
+    wrong.retain(|(file, _, line)| {
+        let names_proc = line.contains("\"/proc/") || line.contains("\"/proc\"");
+        names_proc
+            && !PROC_READERS.iter().any(|reader| file.starts_with(reader))
+            && !PROC_HANDLES.iter().any(|path| line.contains(path))
+    });
+    assert!(wrong.is_empty(), "use `matriarch_base::proc`: {wrong:#?}");
 }
 
 #[test]

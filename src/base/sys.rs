@@ -1,5 +1,6 @@
 //! The crate's only unsafe code: system calls that have no safe wrapper, each with its proof.
 
+use crate::proc::Process;
 use nix::errno::{Errno, ErrnoSentinel};
 use nix::sys::signal::Signal;
 use std::ffi::CStr;
@@ -101,7 +102,7 @@ fn checked(code: impl ErrnoSentinel + PartialEq) -> io::Result<()> {
 }
 
 fn require_single_thread() -> io::Result<()> {
-    match std::fs::read_dir("/proc/self/task")?.count() {
+    match Process::own_threads()?.len() {
         1 => Ok(()),
         _ => Err(io::Error::other("cannot fork a multithreaded process")),
     }
@@ -404,13 +405,11 @@ fn real_time_thread(thread: libc::pid_t, priority: i32) -> io::Result<()> {
 /// Runs every thread of this process whose name begins so before ordinary processes. For threads of libraries, which offer no
 /// other way; names longer than the kernel keeps (15 bytes) are cut.
 pub fn real_time_threads(names: &[&str], priority: i32) -> io::Result<()> {
-    for task in std::fs::read_dir("/proc/self/task")? {
-        let task = task?;
-        // It may have ended since the directory was read.
-        let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
-        let number = task.file_name().to_str().and_then(|number| number.parse().ok());
-        if let (true, Some(thread)) = (names.iter().any(|begin| name.starts_with(begin)), number) {
-            real_time_thread(thread, priority)?;
+    for thread in Process::own_threads()? {
+        // It may have ended since it was listed.
+        let name = thread.name().unwrap_or_default();
+        if names.iter().any(|begin| name.starts_with(begin)) {
+            real_time_thread(thread.id(), priority)?;
         }
     }
     Ok(())

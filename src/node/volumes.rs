@@ -4,16 +4,14 @@
 
 use super::ledger::write_durably;
 use super::postgres_ops::PostgresOps;
+use matriarch_base::proc;
 use matriarch_postgres as postgres;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 const FILE: &str = "volumes.json";
-const MOUNTS: &str = "/proc/self/mountinfo";
 
 /// Why the place of the data must not be written to.
 #[derive(Debug, thiserror::Error)]
@@ -107,43 +105,15 @@ impl Volumes {
 
 /// The present mount points.
 fn mounted() -> Result<BTreeSet<PathBuf>, VolumeError> {
-    let path = PathBuf::from(MOUNTS);
-    match fs::read(&path) {
-        Ok(text) => Ok(mount_points(&text)),
-        Err(source) => Err(VolumeError::Io { path, source }),
-    }
-}
-
-/// Parses the fifth field of each line of mountinfo, in which white space and backslashes are escaped as `\ooo`.
-fn mount_points(mountinfo: &[u8]) -> BTreeSet<PathBuf> {
-    let unescape = |field: &[u8]| {
-        let mut parts = field.split(|byte| *byte == b'\\');
-        let mut path = parts.next()?.to_vec();
-        for part in parts {
-            let (octal, rest) = part.split_at_checked(3)?;
-            path.push(u8::from_str_radix(str::from_utf8(octal).ok()?, 8).ok()?);
-            path.extend(rest);
-        }
-        Some(PathBuf::from(OsString::from_vec(path)))
-    };
-    let lines = mountinfo.split(|byte| *byte == b'\n');
-    lines
-        .filter_map(|line| unescape(line.split(|byte| *byte == b' ').nth(4)?))
-        .collect()
+    proc::mount_points().map_err(|source| VolumeError::Io {
+        path: proc::MOUNTS.into(),
+        source,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn mount_points_are_unescaped() {
-        let text = b"22 1 8:1 / / rw - ext4 /dev/sda1 rw\n36 22 8:17 / /srv/pg\\040data rw shared:1 - xfs /dev/sdb1 rw\n";
-        assert_eq!(
-            mount_points(text),
-            ["/", "/srv/pg data"].map(PathBuf::from).into()
-        );
-    }
 
     #[test]
     fn the_format_is_frozen() {

@@ -3,6 +3,7 @@
 use super::error::PostgresError;
 use super::files::{self, Owner};
 use matriarch_base::clock;
+use matriarch_base::proc::Process;
 use matriarch_core::cluster::{MAJORS, Moment, NEWEST_TESTED};
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,7 +67,7 @@ pub struct Installed {
 impl crate::Postgres {
     /// Examines the installed binaries; blocking.
     pub fn installed(&self, postmaster: i32) -> Installed {
-        let running = fs::read_link(format!("/proc/{postmaster}/exe"));
+        let running = Process::of(postmaster).exe();
         Installed {
             version: self.installed_version().ok().map(|version| version.num),
             is_replaced: running.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")),

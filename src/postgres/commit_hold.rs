@@ -10,6 +10,7 @@
 
 use crate::conf::syntax;
 use crate::{Postgres, PostgresError, Session, files};
+use matriarch_base::proc::Process;
 use matriarch_core::cluster::NEWEST_TESTED;
 use nix::sys::signal::{SIGHUP, kill};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -269,19 +270,18 @@ impl CommitHold {
 pub(crate) fn is_loaded_by(pid: i32, is_worker: bool) -> Result<Option<bool>, PostgresError> {
     // Root may lack CAP_SYS_PTRACE.
     let _as_owner = files::as_owner();
-    let maps = PathBuf::from(format!("/proc/{pid}/maps"));
-    match std::fs::read(&maps) {
-        Ok(maps) => {
-            let maps = String::from_utf8_lossy(&maps);
-            Ok(if is_worker {
-                maps.contains(STAND_IN_FILE).then(|| maps.contains(STAND_IN_DIR))
-            } else {
-                (!maps.is_empty()).then(|| maps.contains(LIBRARY_FILE))
-            })
-        }
-        Err(why) if matches!(why.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(None),
-        Err(why) => Err(PostgresError::file("read the file", &maps)(why)),
-    }
+    let process = Process::of(pid);
+    let Some(maps) = process
+        .maps()
+        .map_err(PostgresError::file("read the file", &process.maps_file()))?
+    else {
+        return Ok(None);
+    };
+    Ok(if is_worker {
+        maps.contains(STAND_IN_FILE).then(|| maps.contains(STAND_IN_DIR))
+    } else {
+        (!maps.is_empty()).then(|| maps.contains(LIBRARY_FILE))
+    })
 }
 
 fn is_noexec(path: &Path) -> bool {

@@ -2,13 +2,13 @@
 
 use super::error::PostgresError;
 use super::run::Program;
-use matriarch_base::sys;
+use matriarch_base::{proc, sys};
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -371,15 +371,13 @@ pub(super) fn cannot_be_renamed(path: &Path) -> bool {
 }
 
 /// The mount id of a directory. The device number does not suffice: a file system can be bind-mounted beside itself.
-fn mount_of(path: &Path) -> Option<String> {
+fn mount_of(path: &Path) -> Option<u64> {
     let dir = OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_PATH)
         .open(path)
         .ok()?;
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd())).ok()?;
-    let line = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
-    Some(line.trim().to_owned())
+    proc::mount_id(dir.as_fd())
 }
 
 /// The sorted names in a directory; `None` if it does not exist.

@@ -2,11 +2,11 @@
 //!
 //! Progress is the I/O and the CPU time of the processes that do the work, so it needs no cooperation from them.
 
-use crate::server::processes::{child_ids, stat};
 use crate::sql::connections::Connection;
 use crate::sql::session::{STATEMENT_TIMEOUT, with_timeout};
 use crate::{PostgresError, files};
 use matriarch_base::clock;
+use matriarch_base::proc::{Process, TICKS_PER_SECOND};
 use matriarch_core::cluster::Moment;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -70,27 +70,30 @@ impl RestartingTracker {
 
 /// A counter of the work that a process and its descendants have done; only a change is meaningful.
 pub fn work_done(pid: i32) -> u64 {
-    /// The fields with the CPU time of the process and of its children that have exited.
-    const CPU_FIELDS: std::ops::Range<usize> = 11..15;
-    own_work(&pid.to_string(), CPU_FIELDS) + child_ids(pid).into_iter().map(work_done).sum::<u64>()
+    let process = Process::of(pid);
+    let ticks = process
+        .stat()
+        .map_or(0, |stat| stat.cpu_ticks + stat.children_cpu_ticks);
+    let own = own_work(&process, ticks);
+    own + process
+        .children()
+        .iter()
+        .map(|child| work_done(child.id()))
+        .sum::<u64>()
 }
 
-/// `entry` is a directory in /proc.
-fn own_work(entry: &str, cpu_fields: std::ops::Range<usize>) -> u64 {
-    const TICKS_PER_SECOND: u64 = 100;
-    let number = |text: &str| text.trim().parse::<u64>().ok();
-    let io = std::fs::read_to_string(format!("/proc/{entry}/io")).unwrap_or_default();
-    let moved = io
-        .lines()
-        .filter_map(|line| line.strip_prefix("rchar:").or(line.strip_prefix("wchar:")));
-    let bytes: u64 = moved.filter_map(number).sum();
-    let ticks: u64 = stat(entry)
-        .get(cpu_fields)
-        .unwrap_or_default()
-        .iter()
-        .filter_map(|field| number(field))
+/// The same for one thread. The times of children belong to the whole daemon.
+fn thread_work(thread: &Process) -> u64 {
+    own_work(thread, thread.stat().map_or(0, |stat| stat.cpu_ticks))
+}
+
+fn own_work(process: &Process, cpu_ticks: u64) -> u64 {
+    let io = process.io_counters();
+    let bytes: u64 = ["rchar", "wchar"]
+        .into_iter()
+        .filter_map(|name| io.get(name))
         .sum();
-    bytes + ticks * PROGRESS / TICKS_PER_SECOND
+    bytes + cpu_ticks * PROGRESS / TICKS_PER_SECOND
 }
 
 /// Returns when `measure` has shown no progress for `limit`. It returns `None` while no work is expected.
@@ -137,20 +140,13 @@ pub async fn watch_blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
 ) -> Result<T, PostgresError> {
-    /// The times of children belong to the whole daemon.
-    const CPU_FIELDS: std::ops::Range<usize> = 11..13;
     let thread = Arc::new(OnceLock::new());
     let watched = thread.clone();
     let running = files::run_blocking(move || {
-        thread.get_or_init(|| format!("self/task/{}", nix::unistd::gettid()));
+        thread.get_or_init(Process::current_thread);
         work()
     });
-    watch(
-        what,
-        || watched.get().map_or(0, |entry| own_work(entry, CPU_FIELDS)),
-        running,
-    )
-    .await
+    watch(what, || watched.get().map_or(0, thread_work), running).await
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The installed `matriarch` binary, which a package update replaces while processes still run the old one.
 
 use crate::clock;
+use crate::proc::{Process, TICKS_PER_SECOND};
 use matriarch_core::cluster::Moment;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -24,7 +25,7 @@ pub fn installed_binary() -> io::Result<&'static Path> {
 
 /// Whether a process runs another file than the installed binary; blocking. False if it has exited.
 pub fn is_outdated(pid: i32) -> io::Result<bool> {
-    match std::fs::read_link(format!("/proc/{pid}/exe")) {
+    match Process::of(pid).exe() {
         Ok(running) => Ok(!installed_binary()?
             .canonicalize()
             .is_ok_and(|installed| installed == running)),
@@ -37,14 +38,7 @@ pub fn is_outdated(pid: i32) -> io::Result<bool> {
 
 /// Whether a file, or the link to it, has changed since a process started.
 fn predates(pid: i32, file: &Path) -> io::Result<bool> {
-    /// The start time is field 22, which is the 20th after the name. Linux reports it in hundredths of a second.
-    const FIELD: usize = 19;
-    const TICK_MS: u64 = 10;
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let ticks = stat
-        .rsplit_once(')')
-        .and_then(|(_, rest)| rest.split_whitespace().nth(FIELD)?.parse::<u64>().ok());
-    let started = Moment((ticks.ok_or(ErrorKind::InvalidData)? + 2) * TICK_MS);
+    let started = Moment((Process::of(pid).stat()?.start_ticks + 2) * 1_000 / TICKS_PER_SECOND);
     let (age_ms, wall_ms) = (clock::now().since(started), clock::wall_ms());
     Ok([file.metadata()?, file.symlink_metadata()?].iter().any(|meta| {
         let changed_ms = (meta.ctime() * 1_000 + meta.ctime_nsec() / 1_000_000).unsigned_abs();

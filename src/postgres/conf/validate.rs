@@ -90,7 +90,11 @@ impl StartCheck {
             let too_much = given.zip(buffers).and_then(|(name, blocks)| {
                 Some(Refused {
                     name: name.clone(),
-                    why: exceeds_memory(blocks.saturating_mul(BLOCK), machine_memory()?)?,
+                    // The kernel refuses larger allocations.
+                    why: exceeds_memory(
+                        blocks.saturating_mul(BLOCK),
+                        matriarch_base::proc::total_memory()?,
+                    )?,
                 })
             });
             return Ok(too_much.into_iter().collect());
@@ -110,16 +114,6 @@ fn exceeds_memory(wanted: u64, there: u64) -> Option<String> {
         let there = there >> 20;
         format!("{wanted} MB exceeds the memory of this machine ({there} MB)")
     })
-}
-
-/// The size of memory and swap in bytes; the kernel refuses larger allocations.
-fn machine_memory() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let kilobytes = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.split_whitespace().next()?.parse::<u64>().ok()
-    };
-    Some((kilobytes("MemTotal:")? + kilobytes("SwapTotal:").unwrap_or(0)) << 10)
 }
 
 fn memfd_file(text: &str) -> std::io::Result<File> {

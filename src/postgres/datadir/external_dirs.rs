@@ -15,6 +15,7 @@
 
 use super::side_dirs::Purpose;
 use crate::{Postgres, PostgresError, Tablespace, files};
+use matriarch_base::proc::Process;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
@@ -345,10 +346,9 @@ impl ExternalDirs {
         let wanted = id(place)?;
         let own = id(&self.postgres.setup().real_data_dir());
         // Every process of a server is checked, since any of them may exit meanwhile.
-        for entry in fs::read_dir("/proc").ok()?.flatten() {
-            let process = entry.path();
-            let dir = process.join("cwd");
-            let Ok(shown) = fs::read_link(&dir) else { continue };
+        for process in Process::all() {
+            let Ok(shown) = process.cwd() else { continue };
+            let dir = process.cwd_link();
             if id(&dir) == own {
                 continue;
             }
@@ -358,7 +358,7 @@ impl ExternalDirs {
             }
             let as_seen_there = |part: &ExternalDir| {
                 let path = part.place.strip_prefix("/").ok()?;
-                id(&process.join("root").join(path))
+                id(&process.root_link().join(path))
             };
             let uses = |part: ExternalDir| as_seen_there(&part) == Some(wanted);
             if external_dirs(&dir).unwrap_or_default().into_iter().any(uses) {

@@ -3,6 +3,7 @@
 //! those whose process id has been reused.
 
 use crate::{PostgresError, Postmaster, files};
+use matriarch_base::proc::Process;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -65,7 +66,7 @@ impl Postmaster {
         let names_us = |dir: &str| files::is_same_path(Path::new(dir), self.postgres.data_dir());
         let is_ours = is_in_data_dir || text.lines().nth(1).is_some_and(names_us);
         let holder = self.holder(&text);
-        if holder == Holder::Invalid || holder == Holder::Unrelated && is_ours {
+        if holder == Holder::Invalid || (holder == Holder::Unrelated && is_ours) {
             files::remove_file(path)?;
             tracing::warn!("removed the stale lock file {}", path.display());
         }
@@ -78,14 +79,11 @@ impl Postmaster {
             .lines()
             .next()
             .and_then(|line| line.trim().parse::<i32>().ok());
-        let Some(pid) = pid.map(i32::unsigned_abs).filter(|pid| *pid > 0) else {
+        let Some(pid) = pid.map(i32::saturating_abs).filter(|pid| *pid > 0) else {
             return Holder::Invalid;
         };
         let id = |path: &Path| std::fs::metadata(path).map(|meta| (meta.dev(), meta.ino()));
-        match (
-            id(Path::new(&format!("/proc/{pid}/cwd"))),
-            id(self.postgres.data_dir()),
-        ) {
+        match (id(&Process::of(pid).cwd_link()), id(self.postgres.data_dir())) {
             (Err(why), _) if why.kind() == ErrorKind::NotFound => Holder::Dead,
             (Ok(theirs), Ok(ours)) if theirs != ours => Holder::Unrelated,
             _ => Holder::Server,
@@ -111,7 +109,7 @@ impl Postmaster {
     }
 
     /// Removes postmaster.pid and the lock file of the socket that it names, if they contain `pid`.
-    fn remove_lock_files(&self, pid: u32) {
+    fn remove_lock_files(&self, pid: i32) {
         let own = self.postgres.data_dir().join("postmaster.pid");
         let text = files::read(&own).ok().flatten().unwrap_or_default();
         // The fourth line is the port, the fifth the directory of the first socket.
@@ -133,9 +131,9 @@ impl Postmaster {
     }
 
     /// The process in postmaster.pid, if it is a zombie.
-    fn zombie(&self) -> Option<u32> {
+    fn zombie(&self) -> Option<i32> {
         let text = files::read(&self.postgres.data_dir().join("postmaster.pid")).ok()??;
         let pid = text.lines().next()?.trim().parse().ok()?;
-        (super::processes::stat(pid).first()? == "Z").then_some(pid)
+        (Process::of(pid).stat().ok()?.state == 'Z').then_some(pid)
     }
 }

@@ -1,6 +1,7 @@
 //! Finds the process that occupies the port or the socket of the local server, through /proc; blocking.
 
 use crate::Postmaster;
+use matriarch_base::proc::Process;
 use matriarch_resolver::sockets;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
@@ -19,7 +20,7 @@ impl Postmaster {
 /// `data_dir` does not count.
 fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path) -> Option<String> {
     let is_ours = |pid: i32| {
-        let place = std::fs::read_link(format!("/proc/{pid}/cwd")).ok();
+        let place = Process::of(pid).cwd().ok();
         place.is_some_and(|place| data_dir.canonicalize().is_ok_and(|dir| dir == place))
     };
     let message = |what: String, who: String| {
@@ -48,12 +49,7 @@ fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path)
 
 /// Describes a process by its id and command line.
 pub(crate) fn process(pid: i32) -> String {
-    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let args: Vec<String> = bytes
-        .split(|byte| *byte == 0)
-        .filter(|word| !word.is_empty())
-        .map(|word| String::from_utf8_lossy(word).into_owned())
-        .collect();
+    let args = Process::of(pid).arguments();
     if args.is_empty() {
         format!("process {pid}")
     } else {
@@ -66,7 +62,7 @@ fn locked_by(socket: &Path) -> Option<i32> {
     let lock = socket.with_file_name(format!("{}.lock", socket.file_name()?.to_str()?));
     let text = crate::files::read(&lock).ok()??;
     let pid: i32 = text.lines().next()?.trim().parse().ok()?;
-    Path::new(&format!("/proc/{pid}")).exists().then_some(pid)
+    Process::of(pid).exists().then_some(pid)
 }
 
 /// The addresses that the server listens on; `*` becomes the unspecified address.
@@ -102,19 +98,8 @@ fn listening(wanted: &[IpAddr], port: u16) -> BTreeSet<u64> {
 
 /// The processes that hold one of these sockets open.
 fn owners(inodes: &BTreeSet<u64>) -> BTreeSet<i32> {
-    let names: BTreeSet<String> = inodes.iter().map(|inode| format!("socket:[{inode}]")).collect();
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let holds = |pid: &i32| {
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd"));
-        let mut links = open
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|entry| std::fs::read_link(entry.path()).ok());
-        links.any(|link| link.to_str().is_some_and(|name| names.contains(name)))
-    };
-    pids.filter(holds).collect()
+    let holds = |process: &Process| process.sockets().any(|inode| inodes.contains(&inode));
+    Process::all().filter(holds).map(|process| process.id()).collect()
 }
 
 #[cfg(test)]

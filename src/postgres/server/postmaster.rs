@@ -2,6 +2,7 @@
 
 use crate::files::is_same_path;
 use crate::{Postgres, PostgresError, StartSpec, files};
+use matriarch_base::proc::Process;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -100,10 +101,12 @@ impl Postmaster {
     /// The file cannot be read.
     pub fn running(&self) -> Result<Option<i32>, PostgresError> {
         let pid = files::read(&self.postgres.data_dir().join("postmaster.pid"))?;
-        let pid = pid.and_then(|text| text.lines().next()?.trim().parse::<i32>().ok());
+        let Some(pid) = pid.and_then(|text| text.lines().next()?.trim().parse::<i32>().ok()) else {
+            return Ok(None);
+        };
         let place = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
-        let cwd = pid.and_then(|pid| place(Path::new(&format!("/proc/{pid}/cwd"))));
-        Ok(pid.filter(|_| cwd.is_some() && cwd == place(self.postgres.data_dir())))
+        let cwd = place(&Process::of(pid).cwd_link());
+        Ok((cwd.is_some() && cwd == place(self.postgres.data_dir())).then_some(pid))
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::title::Kind;
 use crate::{Postgres, Postmaster};
+use matriarch_base::proc::Process;
 use std::collections::BTreeMap;
-use std::fs;
 
 impl Postgres {
     /// The process ids and titles of this server's processes of one kind; empty if no postmaster is known to run.
@@ -32,7 +32,7 @@ impl Postmaster {
     /// delays it by up to `authentication_timeout`.
     pub fn end_stalled_logins(&self, postmaster: i32, waiting: &mut Vec<i32>) {
         // A backend keeps the postmaster's title until it has read that packet.
-        let inherited = title(postmaster);
+        let inherited = Process::of(postmaster).title();
         let before = std::mem::take(waiting);
         for (pid, title) in children(postmaster) {
             if Some(title) != inherited {
@@ -46,16 +46,12 @@ impl Postmaster {
     }
 }
 
-pub(super) fn title(pid: i32) -> Option<String> {
-    let bytes = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
-}
-
 /// The process ids and titles of the children; blocking, some microseconds for each. Empty on a kernel that does not list
 /// children.
 pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
-    let pids = child_ids(postmaster).into_iter();
-    pids.filter_map(|pid| Some((pid, title(pid)?))).collect()
+    let all = Process::of(postmaster).children().into_iter();
+    all.filter_map(|child| Some((child.id(), child.title()?)))
+        .collect()
 }
 
 /// The [`children`] of one kind.
@@ -65,21 +61,14 @@ pub(crate) fn children_of_kind(postmaster: i32, kind: Kind) -> BTreeMap<i32, Str
     all
 }
 
-pub(crate) fn child_ids(pid: i32) -> Vec<i32> {
-    let list = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    list.split_whitespace()
-        .filter_map(|pid| pid.parse().ok())
-        .collect()
-}
-
 /// The children of any postmaster that runs or ran in this data directory, whose path must be canonical; blocking.
 pub(crate) fn working_in(dir: &std::path::Path) -> impl Iterator<Item = i32> {
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(move |pid| {
-            fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == dir)
-                && title(*pid).is_some_and(|title| Kind::of(&title).is_some())
+    Process::all()
+        .filter(move |process| {
+            process.cwd().is_ok_and(|cwd| cwd == dir)
+                && process.title().is_some_and(|title| Kind::of(&title).is_some())
         })
+        .map(|process| process.id())
 }
 
 /// Kills the processes that a server in this data directory has left, and returns whether there were any; blocking. A backend that
@@ -97,27 +86,4 @@ pub(crate) fn kill_orphans(data_dir: &std::path::Path) -> bool {
         })
         .count()
         > 0
-}
-
-/// The fields of `/proc/PID/stat` from the process state on; empty if the process does not exist.
-pub(crate) fn stat(pid: impl std::fmt::Display) -> Vec<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
-    let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    fields.split_whitespace().map(str::to_owned).collect()
-}
-
-/// The state of a process, as in `ps`, and the number of its context switches; `None` if that cannot be read.
-pub(crate) fn scheduling(pid: i32) -> Option<(char, u64)> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let field = |name: &str| {
-        status
-            .lines()
-            .find_map(|line| Some(line.strip_prefix(name)?.trim()))
-    };
-    let count = |name| field(name)?.parse::<u64>().ok();
-    Some((
-        field("State:")?.chars().next()?,
-        count("voluntary_ctxt_switches:")? + count("nonvoluntary_ctxt_switches:")?,
-    ))
 }

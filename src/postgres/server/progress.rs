@@ -1,16 +1,13 @@
 //! Detects whether a server in recovery makes progress. It accepts no connections yet, but its processes show whether they
 //! work.
 
-use super::processes::{children, stat};
+use super::processes::children;
 use super::title::Kind;
-use std::fs;
+use matriarch_base::proc::Process;
 
 /// A snapshot of the work done by the recovery processes; only a difference between two snapshots is meaningful.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress(Vec<String>);
-
-/// CPU time in clock ticks: fields 14 and 15 of `/proc/PID/stat`, counted from behind the process name.
-const USER_AND_SYSTEM: std::ops::Range<usize> = 11..13;
 
 impl Progress {
     /// Takes a snapshot of the recovery under this postmaster; blocking, some microseconds.
@@ -18,9 +15,9 @@ impl Progress {
         let mut all = children(postmaster);
         all.retain(|_, title| is_recovery_process(title));
         let done = |(pid, title)| {
-            let ticks = stat(pid).get(USER_AND_SYSTEM).unwrap_or_default().join("+");
-            let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-            format!("{pid} {title} {ticks} {io}")
+            let process = Process::of(pid);
+            let ticks = process.stat().ok().map(|stat| stat.cpu_ticks);
+            format!("{pid} {title} {ticks:?} {:?}", process.io_counters())
         };
         Self(all.into_iter().map(done).collect())
     }

@@ -6,6 +6,7 @@
 //! segment of dynamic shared memory, a file in `/dev/shm`, which lists the other segments.
 
 use crate::files;
+use matriarch_base::proc::Process;
 use matriarch_base::sys;
 use nix::fcntl::OFlag;
 use std::os::fd::OwnedFd;
@@ -25,12 +26,7 @@ const ITEM_BYTES: usize = 40;
 /// `None` without `CAP_CHECKPOINT_RESTORE` (proc_pid_map_files(5)), and for huge pages, which are freed quickly and are needed for the
 /// next start. The descriptor gives no access to the contents.
 pub fn retain_memory(postmaster: i32) -> Option<OwnedFd> {
-    let mappings = std::fs::read_dir(format!("/proc/{postmaster}/map_files")).ok()?;
-    let is_anonymous = |path: &PathBuf| {
-        path.read_link()
-            .is_ok_and(|target| target == Path::new("/dev/zero (deleted)"))
-    };
-    let path = mappings.flatten().map(|entry| entry.path()).find(is_anonymous)?;
+    let path = Process::of(postmaster).mapping_link(Path::new("/dev/zero (deleted)"))?;
     nix::fcntl::open(
         &path,
         OFlag::O_PATH | OFlag::O_CLOEXEC,

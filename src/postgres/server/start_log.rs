@@ -10,6 +10,7 @@
 use super::log_line::{self, LogLine};
 use crate::{Postmaster, SkippedChange, StartSpec, files};
 use matriarch_base::clock;
+use matriarch_base::proc::Process;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Gid, Uid, Whence, chown, lseek};
 use std::collections::{BTreeSet, VecDeque};
@@ -126,7 +127,7 @@ impl StartLog {
 
     /// The file of a running server whose standard error an earlier run of the daemon redirected.
     pub fn found(postmaster: i32) -> Option<Self> {
-        let handle = format!("/proc/{postmaster}/fd/2");
+        let handle = Process::of(postmaster).stderr_link();
         let path = std::fs::read_link(&handle).ok()?;
         let is_ours = path.file_name()?.to_str()?.starts_with("matriarch-postgres-");
         // The file may have no name any more.

@@ -1,7 +1,7 @@
 //! Child processes of a postmaster that a signal or a debugger has suspended.
 
-use super::processes::{child_ids, scheduling, stat, title};
 use super::title::Kind;
+use matriarch_base::proc::Process;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fmt;
@@ -29,21 +29,23 @@ pub struct SuspendedProcess {
 impl SuspendedProcess {
     /// The suspended children of this postmaster; blocking. Empty if it is suspended itself, which the self-tests detect.
     pub fn below(postmaster: i32) -> Vec<Self> {
-        if is_suspended(postmaster) {
+        let postmaster = Process::of(postmaster);
+        if is_suspended(&postmaster) {
             return Vec::new();
         }
-        let describe = |pid| {
-            let (state, context_switches) = scheduling(pid)?;
+        let describe = |child: Process| {
+            let scheduling = child.scheduling()?;
             Some(Self {
-                pid,
-                kind: Kind::of(&title(pid)?).unwrap_or(Kind::Other),
-                is_traced: state == 't',
-                context_switches,
+                pid: child.id(),
+                kind: Kind::of(&child.title()?).unwrap_or(Kind::Other),
+                is_traced: scheduling.state == 't',
+                context_switches: scheduling.context_switches,
             })
         };
-        child_ids(postmaster)
+        postmaster
+            .children()
             .into_iter()
-            .filter(|pid| is_suspended(*pid))
+            .filter(is_suspended)
             .filter_map(describe)
             .collect()
     }
@@ -76,6 +78,6 @@ impl fmt::Display for SuspendedProcess {
     }
 }
 
-fn is_suspended(pid: i32) -> bool {
-    matches!(stat(pid).first().map(String::as_str), Some("T" | "t"))
+fn is_suspended(process: &Process) -> bool {
+    process.stat().is_ok_and(|stat| matches!(stat.state, 'T' | 't'))
 }

@@ -7,8 +7,8 @@
 //! PostgreSQL exits when that file no longer names it.
 
 use crate::files::{self, is_same_path};
-use crate::server::processes::stat;
 use matriarch_base::helper::is_ours;
+use matriarch_base::proc::Process;
 use matriarch_resolver::sockets;
 use std::io;
 use std::net::SocketAddr;
@@ -72,7 +72,7 @@ pub(super) async fn verify_server(
     });
     let backend = row.and_then(|row| row.try_get(0).ok()??.parse().ok());
     let dir = row.and_then(|row| row.try_get(1).ok()?).map(Path::new);
-    let parent = backend.and_then(|pid: i32| stat(pid).get(1)?.parse().ok());
+    let parent = backend.and_then(|pid: i32| Some(Process::of(pid).stat().ok()?.parent));
     let is_ours = match (parent, dir) {
         (Some(parent), Some(dir)) => postmaster == Some(parent) && is_same_path(dir, data_dir),
         // `/proc` may hide the processes of other users.

@@ -2,8 +2,8 @@
 
 use super::routes::Route;
 use super::session::{STATEMENT_TIMEOUT, with_timeout};
-use crate::server::processes::scheduling;
 use crate::{Connections, PostgresError};
+use matriarch_base::proc::{Process, Scheduling};
 use matriarch_core::node::CheckResult;
 use std::sync::PoisonError;
 
@@ -13,7 +13,7 @@ impl Connections {
     /// Logs in once with the libraries of a client, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
     /// is overloaded, or the login waits for a lock.
     pub async fn test_login(&self, postmaster: i32) -> CheckResult {
-        let before = scheduling(postmaster);
+        let before = Process::of(postmaster).scheduling();
         let (why, has_timed_out) =
             match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes())).await {
                 Ok(CheckResult::NoAnswer(why)) => (why, false),
@@ -26,10 +26,11 @@ impl Connections {
                     true,
                 ),
             };
-        let after = scheduling(postmaster);
+        let after = Process::of(postmaster).scheduling();
         // A sleeping postmaster proves nothing if the connection has not reached it.
-        let is_stuck =
-            |(state, _): &(char, u64)| matches!(state, 'T' | 't' | 'D') || *state == 'S' && has_timed_out;
+        let is_stuck = |found: &Scheduling| {
+            matches!(found.state, 'T' | 't' | 'D') || (found.state == 'S' && has_timed_out)
+        };
         if after == before && after.as_ref().is_some_and(is_stuck) {
             CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned())
         } else {

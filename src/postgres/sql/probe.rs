@@ -2,6 +2,7 @@
 
 use super::values::{optional_text, text};
 use crate::{InForce, Probe};
+use matriarch_base::proc::Process;
 use matriarch_core::cluster::{Lsn, Timeline, WalSender};
 use tokio_postgres::Row;
 
@@ -123,7 +124,9 @@ pub(super) fn read(row: &Row, loaded: Loaded, system_id: i64) -> Result<Probe, t
         replayed_timestamp: row.try_get("replayed_timestamp")?,
         replay_paused: row.try_get("replay_paused")?,
         replay_conflict: row.try_get("replay_conflict")?,
-        replay_busy_ms: row.try_get::<_, Option<i32>>("startup")?.and_then(busy_ms),
+        replay_busy_ms: row
+            .try_get::<_, Option<i32>>("startup")?
+            .and_then(|pid| Process::of(pid).busy_ms()),
         awaits_wal: row.try_get("awaits_wal")?,
         wal_receiver: row.try_get("wal_receiver")?,
         logical_slots: slots
@@ -152,15 +155,6 @@ pub(super) fn read(row: &Row, loaded: Loaded, system_id: i64) -> Result<Probe, t
             full_pages: row.try_get("full_pages")?,
         },
     })
-}
-
-/// How long a process has run or waited for a CPU. The kernel answers from memory.
-fn busy_ms(pid: i32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
-    let ns = text.split(' ').take(2).map(|field| field.parse::<u64>().ok());
-    ns.sum::<Option<u64>>()
-        .map(|ns| ns / 1_000_000)
-        .filter(|ms| *ms > 0)
 }
 
 pub(super) fn loaded(row: &Row) -> Result<Loaded, tokio_postgres::Error> {

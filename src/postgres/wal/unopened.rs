@@ -3,9 +3,10 @@
 //! PostgreSQL does not open a standby that starts during a transaction with more than 64 subtransactions until that has ended. Such a
 //! standby streams and replays like any other, which only its files and processes show.
 
-use crate::server::processes::{children_of_kind, scheduling};
+use crate::server::processes::children_of_kind;
 use crate::server::title::Kind;
 use crate::{Postgres, PostgresError, Probe, files};
+use matriarch_base::proc::Process;
 use matriarch_core::cluster::{Lsn, WalEnd};
 
 impl Postgres {
@@ -18,7 +19,8 @@ impl Postgres {
     ) -> Result<Option<Probe>, PostgresError> {
         let is_receiving = !children_of_kind(postmaster, Kind::WalReceiver).is_empty();
         let startup = children_of_kind(postmaster, Kind::Startup).pop_first();
-        let is_asleep = matches!(startup.and_then(|(pid, _)| scheduling(pid)), Some(('S', _)));
+        let scheduling = startup.and_then(|(pid, _)| Process::of(pid).scheduling());
+        let is_asleep = scheduling.is_some_and(|found| found.state == 'S');
         if near.is_none() && !is_receiving && !is_asleep {
             return Ok(None);
         }

@@ -3,6 +3,7 @@
 use super::screen::print_error;
 use super::setup::{DemoNode, Workspace};
 use crate::cli::{CliError, refused};
+use matriarch_base::proc::Process;
 use matriarch_base::{clock, sys};
 use matriarch_core::cluster::Moment;
 use nix::sys::signal::{Signal, kill};
@@ -192,9 +193,12 @@ impl DaemonProcess {
     pub(super) fn pids(&self) -> Pids {
         let all = processes_of(&self.node.dir);
         let helper = |name: &str| {
-            all.iter()
-                .copied()
-                .find(|pid| arguments(*pid).get(1).is_some_and(|argument| argument == name))
+            all.iter().copied().find(|pid| {
+                Process::of(*pid)
+                    .arguments()
+                    .get(1)
+                    .is_some_and(|argument| argument == name)
+            })
         };
         Pids {
             daemon: self.daemon_pid(),
@@ -217,31 +221,30 @@ impl DaemonProcess {
 fn postmaster(data_dir: &Path) -> Option<i32> {
     let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     let pid = text.lines().next()?.trim().parse().ok()?;
-    let cwd = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    let cwd = Process::of(pid).cwd().ok()?;
     (cwd == data_dir).then_some(pid)
 }
 
 /// Every process of the demo that works in `dir` or has a path below it in its arguments. The user's shells and pagers
 /// there are left out.
 fn processes_of(dir: &Path) -> Vec<i32> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return Vec::new();
-    };
     let inside = format!("{}/", dir.display());
-    entries
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
-        .filter(|pid| is_ours(*pid))
-        .filter(|pid| {
-            let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
-            cwd.is_ok_and(|cwd| cwd.starts_with(dir))
-                || arguments(*pid).iter().any(|argument| argument.contains(&inside))
+    Process::all()
+        .filter(is_ours)
+        .filter(|process| {
+            process.cwd().is_ok_and(|cwd| cwd.starts_with(dir))
+                || process
+                    .arguments()
+                    .iter()
+                    .any(|argument| argument.contains(&inside))
         })
+        .map(|process| process.id())
         .collect()
 }
 
 /// Whether the process is Matriarch, PostgreSQL, or one of its tools.
-fn is_ours(pid: i32) -> bool {
-    let Ok(program) = std::fs::read_link(format!("/proc/{pid}/exe")) else {
+fn is_ours(process: &Process) -> bool {
+    let Ok(program) = process.exe() else {
         return false;
     };
     let name = program
@@ -251,14 +254,6 @@ fn is_ours(pid: i32) -> bool {
     std::env::current_exe().is_ok_and(|me| me == program)
         || ["postgres", "initdb"].contains(&name)
         || name.starts_with("pg_")
-}
-
-fn arguments(pid: i32) -> Vec<String> {
-    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    bytes
-        .split(|byte| *byte == 0)
-        .map(|argument| String::from_utf8_lossy(argument).into_owned())
-        .collect()
 }
 
 /// Sends a signal; a process that has already ended is no error.

@@ -284,9 +284,7 @@ fn lacks_space(dir: &Path, needed: u64, in_place: bool) -> Option<String> {
 }
 
 fn lacks_memory() -> Option<String> {
-    let all = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = all.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    let free_mib = line.split_whitespace().next()?.parse::<u64>().ok()? >> 10;
+    let free_mib = matriarch_base::proc::available_memory()? >> 20;
     (free_mib < MEMORY_MIB).then(|| {
         format!(
             "not enough memory: the target instance needs {MEMORY_MIB} MiB, but {free_mib} MiB \
