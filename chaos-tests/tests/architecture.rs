@@ -11,7 +11,7 @@ const MAIN_LAYERS: &str =
     "log renewal rest_client certificates tcp vip notify proxy_control leader node api daemon cli";
 /// The same for the core.
 const CORE_LAYERS: &str =
-    "backoff text section cluster connect decide config procedure health guard postgres leader node";
+    "backoff text hba section cluster connect decide config procedure health guard postgres leader node";
 
 /// Folders that decide and touch nothing: what they may not mention.
 const PURE: [&str; 2] = ["src/core", "src/proxy/session"];

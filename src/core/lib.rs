@@ -19,6 +19,7 @@ pub mod decide;
 #[allow(dead_code, reason = "the main crate uses the rest")]
 mod fixtures;
 pub mod guard;
+pub mod hba;
 pub mod health;
 pub mod leader;
 pub mod node;

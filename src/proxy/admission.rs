@@ -10,7 +10,7 @@
 
 use super::access_rules::LoadedRules;
 use super::error_response::Refusal;
-use super::hba::{self, Attempt, Demand, Match, Rule, UNKNOWN_NETWORKS};
+use super::hba::{self, Attempt, Demand, Rule};
 use super::messages::ProxyRole;
 use super::startup::Startup;
 use super::state::{ProxyState, lock};
@@ -19,6 +19,7 @@ use super::superuser::{self, Failure, RoleRecord};
 use ipnet::IpNet;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Code, Condition, Endpoint, Moment};
+use matriarch_core::hba::{Match, UNKNOWN_NETWORKS, host_name_matches};
 use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::io;
@@ -272,7 +273,9 @@ impl Admission {
         }
         for rule in rules.iter() {
             let mut matches = rule.matches(&attempt);
-            if let Some(name) = rule.host_name().filter(|_| matches != Match::No) {
+            if matches != Match::No
+                && let Some(name) = rule.host_name()
+            {
                 matches = matches.min(has_name(attempt.address, name).await);
             }
             return match (matches, rule.needs_direct_connection()) {
@@ -353,7 +356,7 @@ async fn has_name(address: IpAddr, pattern: &str) -> Match {
             return Ok(false);
         }
         match matriarch_base::sys::host_name(address)?.map(|name| name.to_ascii_lowercase()) {
-            Some(name) if name == pattern || is_suffix && name.ends_with(&pattern) => resolves(&name),
+            Some(name) if host_name_matches(&pattern, &name) => resolves(&name),
             _ => Ok(false),
         }
     };

@@ -1,16 +1,14 @@
-//! Matches a login against a server's rules, as "The pg_hba.conf File" in PostgreSQL's manual describes. No I/O.
+//! A server's rules for logins, and what they demand of the proxy. No I/O.
 //!
 //! The rules come from `pg_hba_file_rules` (`hba.sql`), so the server has parsed them and expanded included files.
 
 use super::startup::Startup;
 use ipnet::IpNet;
+use matriarch_core::hba::{Address, ConnectionType, Database, Login, Match, Name, Role, Transport};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
-
-/// What `samehost` and `samenet` depend on.
-pub(super) const UNKNOWN_NETWORKS: &str = "the server's network interfaces";
 
 /// One rule. It has no `Debug`, because its options can contain passwords.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,21 +50,6 @@ pub(super) struct Attempt<'a> {
     pub(super) networks: &'a [IpNet],
 }
 
-/// Whether a rule or one of its fields matches. The order makes `min` a conjunction and `max` a disjunction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Match {
-    No,
-    /// That depends on what is named here.
-    Unknown(&'static str),
-    Yes,
-}
-
-impl From<bool> for Match {
-    fn from(matches: bool) -> Self {
-        if matches { Self::Yes } else { Self::No }
-    }
-}
-
 /// The first authentication request of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
@@ -80,46 +63,52 @@ pub(crate) enum Demand {
 impl Rule {
     /// Whether the rule matches, provided that its [host name](Self::host_name) does.
     pub(super) fn matches(&self, attempt: &Attempt<'_>) -> Match {
-        let Startup {
-            user,
-            database,
-            is_physical,
-            ..
-        } = attempt.startup;
-        let transport = match self.kind.as_str() {
-            "host" | "hostnogssenc" => Match::Yes,
-            "hostssl" => attempt.is_encrypted.into(),
-            "hostnossl" => (!attempt.is_encrypted).into(),
-            "local" | "hostgssenc" => Match::No,
-            _ => Match::Unknown("an unknown connection type"),
+        let startup = attempt.startup;
+        let login = Login {
+            user: startup.user.as_bytes(),
+            database: (!startup.is_physical).then_some(startup.database.as_bytes()),
+            groups: Some(attempt.groups),
         };
-        let is_member = |role: &str| attempt.groups.iter().any(|group| group == role);
-        let databases = self.databases.iter().map(|word| match word.as_str() {
-            "replication" => self.keyword(word, *is_physical, !is_physical && word == database),
-            _ if *is_physical => Match::No,
-            "all" => self.keyword(word, true, word == database),
-            "sameuser" => self.keyword(word, database == user, word == database),
-            "samerole" | "samegroup" => self.keyword(word, is_member(database), word == database),
-            _ => self.name(word, database),
+        let transport = Transport::Tcp {
+            is_encrypted: attempt.is_encrypted,
+            may_use_gss: false,
+        };
+        let kind = match ConnectionType::keyword(&self.kind) {
+            Some(kind) => kind.matches(transport),
+            None => Match::Unknown("an unknown connection type"),
+        };
+        let databases = self.databases.iter().map(|word| {
+            let as_name = Database::Named(self.name(word)).matches(&login);
+            Database::keyword(word).map_or(as_name, |keyword| {
+                self.keyword(word, keyword.matches(&login), as_name)
+            })
         });
-        let users = self.users.iter().map(|word| match word.strip_prefix('+') {
-            Some(role) => self.keyword(word, is_member(role), word == user),
-            None if word == "all" => self.keyword(word, true, word == user),
-            None => self.name(word, user),
+        let users = self.users.iter().map(|word| {
+            let as_name = Role::Named(self.name(word)).matches(&login);
+            Role::keyword(word).map_or(as_name, |keyword| {
+                self.keyword(word, keyword.matches(&login), as_name)
+            })
         });
-        let names = databases.max().min(users.max()).unwrap_or(Match::No);
-        transport.min(names).min(self.address(attempt))
+        Match::all([
+            kind,
+            Match::any(databases),
+            Match::any(users),
+            self.address(attempt),
+        ])
     }
 
     /// In quotes, a key word is a name. The view does not show which field had them.
-    fn keyword(&self, word: &str, as_keyword: bool, as_name: bool) -> Match {
+    fn keyword(&self, word: &str, as_keyword: Match, as_name: Match) -> Match {
+        if as_keyword == as_name || matches!(as_keyword, Match::Unknown(_)) {
+            return as_keyword;
+        }
         let mut quoted = self.text.split('"').skip(1).step_by(2);
         let is_quoted =
-            quoted.any(|text| word.starts_with(text) || word.starts_with('+') && text.starts_with('+'));
-        if as_keyword != as_name && (is_quoted || self.is_included(word)) {
+            quoted.any(|text| word.starts_with(text) || (word.starts_with('+') && text.starts_with('+')));
+        if is_quoted || self.is_included(word) {
             Match::Unknown("a key word in quotes or in an @ file")
         } else {
-            as_keyword.into()
+            as_keyword
         }
     }
 
@@ -135,43 +124,35 @@ impl Rule {
             && listed.filter(|found| *found == word).count() > written.count()
     }
 
-    fn name(&self, word: &str, name: &str) -> Match {
+    fn name<'a>(&self, word: &'a str) -> Name<'a> {
         if self.has_patterns && word.starts_with('/') {
-            Match::Unknown("a regular expression")
+            Name::Pattern
         } else {
-            (word == name).into()
+            Name::Exact(word.as_bytes())
         }
     }
 
     fn address(&self, attempt: &Attempt<'_>) -> Match {
         let word = self.address.as_str();
         let client = attempt.address;
-        let mut networks = attempt.networks.iter();
         let is_unlisted =
             attempt.networks.is_empty() || matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        match (word, self.netmask) {
-            (_, Some(mask)) => match (word.parse(), mask, client) {
-                (Ok(IpAddr::V4(rule)), IpAddr::V4(mask), IpAddr::V4(client)) => {
-                    (rule & mask == client & mask).into()
-                }
-                (Ok(IpAddr::V6(rule)), IpAddr::V6(mask), IpAddr::V6(client)) => {
-                    (rule & mask == client & mask).into()
-                }
-                (Ok(_), ..) => Match::No,
-                (Err(_), ..) => Match::Unknown("an unknown kind of address"),
+        let matches =
+            |address: Address| address.matches(Some(client), (!is_unlisted).then_some(attempt.networks));
+        match (self.netmask, Address::keyword(word)) {
+            (Some(mask), _) => match word.parse() {
+                Ok(address) => matches(Address::Masked(address, mask)),
+                Err(_) => Match::Unknown("an unknown kind of address"),
             },
-            ("all", _) => self.keyword(word, true, false),
-            ("samehost" | "samenet", _) if is_unlisted => Match::Unknown(UNKNOWN_NETWORKS),
-            ("samehost", _) => self.keyword(word, networks.any(|network| network.addr() == client), false),
-            ("samenet", _) => self.keyword(word, networks.any(|network| network.contains(&client)), false),
-            _ => Match::Yes,
+            (None, Some(keyword)) => self.keyword(word, matches(keyword), Match::No),
+            // The caller resolves a host name.
+            (None, None) => Match::Yes,
         }
     }
 
     /// The name that the client's host must have, or the suffix of that name.
     pub(super) fn host_name(&self) -> Option<&str> {
-        let is_name =
-            self.netmask.is_none() && !["all", "samehost", "samenet"].contains(&self.address.as_str());
+        let is_name = self.netmask.is_none() && Address::keyword(&self.address).is_none();
         is_name.then_some(&self.address)
     }
 

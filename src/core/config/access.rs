@@ -3,6 +3,7 @@
 use super::allowlist::Allowed;
 use super::model::Config;
 use super::problem::Invalid;
+use crate::hba::{Address, ConnectionType, Database, Login, Match, Name, Role, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -129,27 +130,51 @@ impl AccessRule {
 
     /// Whether the first matching rule allows a client; without any rules, all are allowed.
     pub fn admit(rules: &[Self], from: IpAddr, is_encrypted: bool, (user, database): (&str, &str)) -> bool {
-        let matches = |rule: &&Self| {
-            let lists = |names: &[String], name: &str| {
-                let is_listed = |name: &str| {
-                    names
-                        .iter()
-                        .any(|listed| listed.bytes().take(NAME_BYTES).eq(name.bytes().take(NAME_BYTES)))
-                };
-                names.is_empty() || is_listed(name)
-            };
-            rule.is_encrypted.is_none_or(|wanted| wanted == is_encrypted)
-                && rule.network.is_none_or(|(address, prefix)| {
-                    IpNet::new(address, prefix).is_ok_and(|network| network.contains(&from))
-                })
-                && lists(&rule.users, user)
-                && lists(&rule.databases, database)
+        let transport = Transport::Tcp {
+            is_encrypted,
+            may_use_gss: false,
+        };
+        let login = Login {
+            user: truncated(user),
+            database: Some(truncated(database)),
+            groups: None,
         };
         rules
             .iter()
-            .find(matches)
+            .find(|rule| rule.matches(from, transport, &login) == Match::Yes)
             .map_or(rules.is_empty(), |rule| rule.allows)
     }
+
+    /// Never unknown, because [`Self::parse`] refuses what could be.
+    fn matches(&self, from: IpAddr, transport: Transport, login: &Login<'_>) -> Match {
+        let kind = match self.is_encrypted {
+            None => ConnectionType::Host,
+            Some(true) => ConnectionType::Ssl,
+            Some(false) => ConnectionType::NoSsl,
+        };
+        let address = match self.network {
+            None => Ok(Address::All),
+            Some((address, prefix)) => IpNet::new(address, prefix).map(Address::from),
+        };
+        Match::all([
+            kind.matches(transport),
+            match_list(&self.databases, |name| Database::Named(name).matches(login)),
+            match_list(&self.users, |name| Role::Named(name).matches(login)),
+            address.map_or(Match::No, |address| address.matches(Some(from), None)),
+        ])
+    }
+}
+
+fn match_list(names: &[String], matches: impl Fn(Name<'_>) -> Match) -> Match {
+    if names.is_empty() {
+        return Match::Yes;
+    }
+    Match::any(names.iter().map(|name| matches(Name::Exact(truncated(name)))))
+}
+
+fn truncated(name: &str) -> &[u8] {
+    let bytes = name.as_bytes();
+    bytes.get(..NAME_BYTES).unwrap_or(bytes)
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Determines whether a pg_hba.conf rejects a connection that the cluster depends on.
 //!
-//! PostgreSQL cannot answer that for a connection from another host, so the rules are matched here, as described in "The pg_hba.conf
-//! File" of its manual. What depends on more than the text (role membership, included files, regular expressions, host names, external
-//! authentication) is assumed to admit the connection: only a certain rejection is reported.
+//! PostgreSQL cannot answer that for a connection from another host, so the rules are parsed here and matched by [`hba`]. What depends
+//! on more than the text (role membership, included files, regular expressions, host names, external authentication) is assumed to admit
+//! the connection: only a certain rejection is reported.
 
 use crate::sql::routes::{hosts, modes};
 use crate::{ConfFiles, Login, PostgresError, files};
 use ipnet::IpNet;
 use matriarch_core::cluster::MemberHosts;
+use matriarch_core::hba::{self, Address, ConnectionType, Database, Match, Name, Role, Transport};
 use nix::unistd::{Uid, User};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
@@ -84,7 +85,12 @@ pub struct ClientRules(Vec<Vec<String>>);
 impl ClientRules {
     /// Selects them from the text of a file.
     pub fn parse(text: &str) -> Self {
-        let is_other = |rule: &Vec<String>| matches!(&**rule, [kind, databases, .., method] if kind == "local" || databases == "replication" || method == "reject");
+        let is_other = |rule: &Vec<String>| match &**rule {
+            [kind, databases, .., method] => {
+                kind == "local" || databases == "replication" || method == "reject"
+            }
+            _ => false,
+        };
         Self(fields(text).into_iter().filter(|rule| !is_other(rule)).collect())
     }
 
@@ -93,7 +99,7 @@ impl ClientRules {
         let new = fields(&new.join("\n"));
         let is_one_host = |address: &str| match address.parse::<IpNet>() {
             Ok(network) => network.prefix_len() == network.max_prefix_len(),
-            Err(_) => !["all", "samehost", "samenet"].contains(&address) && !address.starts_with('.'),
+            Err(_) => Address::keyword(address).is_none() && !address.starts_with('.'),
         };
         let unexpanded = |rule: Vec<String>| {
             let mut general = rule.clone();
@@ -135,12 +141,8 @@ impl ClientRules {
     }
 
     fn matches(rule: &[String], client: IpAddr) -> Option<Match> {
-        let server = Server {
-            has_ssl: true,
-            networks: local_networks(),
-            user: None,
-        };
-        Some(match_address(rule.get(3..)?, Some(client), &server)?.0)
+        let (address, _) = parse_address(rule.get(3..)?)?;
+        Some(address.matches(Some(client), local_networks().as_deref()))
     }
 
     fn beyond(&self, members: &[String]) -> impl Iterator<Item = &Vec<String>> {
@@ -229,7 +231,7 @@ impl ConfFiles {
         let is_on = |ssl: &str| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str());
         let had_ssl = self.value("ssl").ok().flatten().is_none_or(|ssl| is_on(&ssl));
         let has_ssl = change.ssl.as_deref().map_or(had_ssl, is_on);
-        let Some(old) = old.filter(|old| fields(old) != fields(&new) || had_ssl && !has_ssl) else {
+        let Some(old) = old.filter(|old| fields(old) != fields(&new) || (had_ssl && !has_ssl)) else {
             return Ok(None);
         };
         let owner = self
@@ -327,20 +329,6 @@ struct Client<'a> {
     origins: Vec<Origin>,
 }
 
-/// Whether a field matches. The order makes `min` a conjunction and `max` a disjunction.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Match {
-    No,
-    Maybe,
-    Yes,
-}
-
-impl From<bool> for Match {
-    fn from(matches: bool) -> Self {
-        if matches { Self::Yes } else { Self::No }
-    }
-}
-
 impl Client<'_> {
     fn may_connect(&self, text: &str, server: &Server) -> bool {
         let rules = fields(text);
@@ -390,44 +378,45 @@ impl Client<'_> {
         let [kind, databases, users, rest @ ..] = rule else {
             return None;
         };
-        let transport = match kind.as_str() {
-            "local" | "host" | "hostnogssenc" => Match::Yes,
-            "hostssl" => is_encrypted.into(),
-            "hostnossl" => (!is_encrypted).into(),
-            // libpq also uses GSSAPI without this option, but only if the server's account has Kerberos credentials.
-            "hostgssenc"
-                if self
+        let kind = ConnectionType::keyword(kind)?;
+        let transport = match origin {
+            Origin::Socket => Transport::Socket,
+            Origin::Tcp(_) => Transport::Tcp {
+                is_encrypted,
+                // libpq also uses GSSAPI without this option, but only if the server's account has Kerberos credentials.
+                may_use_gss: self
                     .login
                     .options
                     .get("gssencmode")
-                    .is_some_and(|mode| mode != "disable") =>
-            {
-                Match::Maybe
-            }
-            "hostgssenc" => Match::No,
-            _ => return None,
+                    .is_some_and(|mode| mode != "disable"),
+            },
         };
-        let (address, method) = match (kind == "local", origin) {
-            (true, Origin::Socket) => (Match::Yes, rest),
-            (false, Origin::Tcp(ip)) => match_address(rest, ip, server)?,
-            _ => (Match::No, rest),
+        let (address, method) = match origin {
+            Origin::Tcp(ip) if kind != ConnectionType::Local => {
+                let (address, method) = parse_address(rest)?;
+                (address.matches(ip, server.networks.as_deref()), method)
+            }
+            _ => (Match::Yes, rest),
         };
         let user = self.login.username.as_str();
-        let database = match_list(databases, |word| match (word, self.database) {
-            ("replication", database) => database.is_none().into(),
-            (_, None) => Match::No,
-            ("all", _) => Match::Yes,
-            ("sameuser", Some(database)) => (database == user).into(),
-            ("samerole" | "samegroup", _) => Match::Maybe,
-            (name, Some(database)) => match_name(name, database),
-        });
-        let role = match_list(users, |word| match word {
-            "all" => Match::Yes,
-            _ if word.strip_prefix('+') == Some(user) => Match::Yes,
-            _ if word.starts_with('+') => Match::Maybe,
-            name => match_name(name, user),
-        });
-        Some((transport.min(address).min(database).min(role), method))
+        let login = hba::Login {
+            user: user.as_bytes(),
+            database: self.database.map(str::as_bytes),
+            groups: None,
+        };
+        let databases = databases
+            .split(',')
+            .map(|word| parse_database(word, self.database.unwrap_or_default()).matches(&login));
+        let users = users
+            .split(',')
+            .map(|word| parse_role(word, user).matches(&login));
+        let fields = [
+            kind.matches(transport),
+            Match::any(databases),
+            Match::any(users),
+            address,
+        ];
+        Some((Match::all(fields), method))
     }
 
     fn may_authenticate(&self, method: &[String], origin: Origin, server: &Server) -> bool {
@@ -479,51 +468,44 @@ impl Client<'_> {
     }
 }
 
-/// Matches the one or two fields of an address, and returns the fields after them.
-fn match_address<'r>(
-    fields: &'r [String],
-    client: Option<IpAddr>,
-    server: &Server,
-) -> Option<(Match, &'r [String])> {
-    let (address, mut rest) = fields.split_first()?;
-    let address = address.trim_matches('"');
-    let networks = match (address, address.parse::<IpAddr>()) {
-        ("all", _) => return Some((Match::Yes, rest)),
-        ("samenet", _) => server.networks.clone(),
-        ("samehost", _) => server
-            .networks
-            .as_ref()
-            .map(|all| all.iter().map(|network| network.addr().into()).collect()),
-        (_, Ok(ip)) => {
-            let mask;
-            (mask, rest) = rest.split_first()?;
-            Some(vec![IpNet::with_netmask(ip, mask.parse().ok()?).ok()?])
-        }
-        _ => address.parse().ok().map(|network| vec![network]),
-    };
-    let contains = |(networks, client): (Vec<IpNet>, IpAddr)| {
-        networks.iter().any(|network| network.contains(&client)).into()
-    };
-    Some((networks.zip(client).map_or(Match::Maybe, contains), rest))
-}
-
-fn match_list(field: &str, matches: impl Fn(&str) -> Match) -> Match {
-    let each = field.split(',').map(|word| {
-        if word.starts_with('@') {
-            Match::Maybe
-        } else {
-            matches(word)
-        }
-    });
-    each.max().unwrap_or(Match::No)
-}
-
-fn match_name(word: &str, name: &str) -> Match {
+/// Parses the one or two fields of an address, and returns the fields after them.
+fn parse_address(fields: &[String]) -> Option<(Address, &[String])> {
+    let (word, rest) = fields.split_first()?;
     let word = word.trim_matches('"');
-    if word.starts_with('/') || name.contains([',', '"']) {
-        Match::Maybe
+    if let Ok(ip) = word.parse() {
+        let (mask, rest) = rest.split_first()?;
+        return Some((IpNet::with_netmask(ip, mask.parse().ok()?).ok()?.into(), rest));
+    }
+    let address = match word.parse::<IpNet>() {
+        Ok(network) => network.into(),
+        Err(_) => Address::keyword(word).unwrap_or(Address::HostName),
+    };
+    Some((address, rest))
+}
+
+fn parse_database<'a>(word: &'a str, wanted: &str) -> Database<'a> {
+    if word.starts_with('@') {
+        return Database::File;
+    }
+    Database::keyword(word).unwrap_or_else(|| Database::Named(parse_name(word, wanted)))
+}
+
+fn parse_role<'a>(word: &'a str, wanted: &str) -> Role<'a> {
+    if word.starts_with('@') {
+        return Role::File;
+    }
+    Role::keyword(word).unwrap_or_else(|| Role::Named(parse_name(word, wanted)))
+}
+
+/// Lists are split at every comma and escaped quotes are kept, so a `wanted` name with either cannot be recognized.
+fn parse_name<'a>(word: &'a str, wanted: &str) -> Name<'a> {
+    let word = word.trim_matches('"');
+    if word.starts_with('/') {
+        Name::Pattern
+    } else if wanted.contains([',', '"']) {
+        Name::Unparsed
     } else {
-        (word == name).into()
+        Name::Exact(word.as_bytes())
     }
 }
 
