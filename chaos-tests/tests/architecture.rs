@@ -138,6 +138,18 @@ fn an_early_return_is_an_if_statement() {
 }
 
 #[test]
+fn a_condition_is_not_disguised_as_a_filter() {
+    let lines = ["src", "raft/src", "storage/src"]
+        .into_iter()
+        .flat_map(code_lines);
+    let wrong = Vec::from_iter(lines.filter(|(.., line)| line.contains(".filter(|_|")));
+    assert!(
+        wrong.is_empty(),
+        "write an `if`, a let chain or a match guard: {wrong:#?}"
+    );
+}
+
+#[test]
 fn one_module_reads_proc() {
     let mut wrong = code_lines("src");
     wrong.retain(|(file, _, line)| {

@@ -447,9 +447,10 @@ impl GuardLoop {
             self.last_needed_at = now;
         }
         let alone = !guarding && self.daemon.is_none() && !self.watchdog.has_unstoppable();
-        self.exiting
-            || alone
-                && (released || now.since(self.last_needed_at) >= IDLE_EXIT_MS || !self.socket.is_linked())
+        if self.exiting {
+            return true;
+        }
+        alone && (released || now.since(self.last_needed_at) >= IDLE_EXIT_MS || !self.socket.is_linked())
     }
 
     /// Waits for an event or for the next tick.

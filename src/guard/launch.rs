@@ -56,7 +56,7 @@ fn unprotect_backends(oom_score: &str) -> Vec<(OsString, OsString)> {
         ("PG_OOM_ADJUST_VALUE", "0"),
     ];
     let variables = variables.map(|(name, value)| (OsString::from(name), OsString::from(value)));
-    variables.into_iter().filter(|_| protected).collect()
+    if protected { variables.into() } else { Vec::new() }
 }
 
 /// The environment variables that are meant for Matriarch, not for PostgreSQL: settings and secrets of the node.

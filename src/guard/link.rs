@@ -145,7 +145,7 @@ impl Link {
     fn publish(&self, message: StateMessage) {
         let exits = self.exits_before + message.exits;
         self.state.send_modify(|state| {
-            let died_with_guard = state.last_exit.take().filter(|_| message.last_exit.is_none());
+            let died_with_guard = state.last_exit.take();
             *state = GuardState {
                 connected: true,
                 postmaster: message.postmaster,

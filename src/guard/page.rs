@@ -152,7 +152,7 @@ impl Page {
     /// Whether the daemon knows that this epoch is over: it has removed its deadline or moved on to a newer epoch.
     pub(super) fn has_released(&self, epoch: Epoch) -> bool {
         let (written, word) = self.written();
-        written > epoch || written == epoch && word.of(epoch) == Written::Nothing
+        written > epoch || (written == epoch && word.of(epoch) == Written::Nothing)
     }
 
     /// The epoch and deadline that the daemon has written.

@@ -75,7 +75,8 @@ pub enum GuardError {
     Lost,
     /// The request may or may not have been carried out, and the guard does not answer.
     #[error(
-        "the guard did not respond to `{what}` within {ms} ms. Hint: if it stays unresponsive, kill it with SIGKILL; this also stops PostgreSQL on this node"
+        "the guard did not respond to `{what}` within {ms} ms. \
+         Hint: if it stays unresponsive, kill it with SIGKILL; this also stops PostgreSQL on this node"
     )]
     TimedOut {
         /// The request.

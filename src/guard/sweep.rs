@@ -51,19 +51,18 @@ impl ProcessScanner {
     pub(super) fn list_children(&mut self, of: i32) -> usize {
         let mut path = [0; 64];
         let mut rest = path.as_mut_slice();
-        let named = write!(rest, "{of}/task/{of}/children").is_ok();
-        let file = CStr::from_bytes_until_nul(&path)
+        if write!(rest, "{of}/task/{of}/children").is_err() {
+            return 0;
+        }
+        let file = CStr::from_bytes_until_nul(&path).ok().and_then(|path| {
+            openat(
+                &self.proc,
+                path,
+                OFlag::O_RDONLY | OFlag::O_CLOEXEC,
+                Mode::empty(),
+            )
             .ok()
-            .filter(|_| named)
-            .and_then(|path| {
-                openat(
-                    &self.proc,
-                    path,
-                    OFlag::O_RDONLY | OFlag::O_CLOEXEC,
-                    Mode::empty(),
-                )
-                .ok()
-            });
+        });
         file.and_then(|file| read(&file, self.buffer.as_mut_slice()).ok())
             .unwrap_or(0)
     }
@@ -91,8 +90,10 @@ impl ProcessScanner {
     /// Whether the kernel has begun to end this process. It runs no code of its own any more.
     pub(super) fn is_exiting(&self, pid: i32) -> bool {
         let mut path = [0; 16];
-        let named = write!(path.as_mut_slice(), "{pid}").is_ok();
-        let name = CStr::from_bytes_until_nul(&path).ok().filter(|_| named);
+        if write!(path.as_mut_slice(), "{pid}").is_err() {
+            return false;
+        }
+        let name = CStr::from_bytes_until_nul(&path).ok();
         let process = name.and_then(|name| Process::open(self.proc.as_fd(), name, pid));
         process
             .and_then(|process| process.flags())

@@ -34,7 +34,8 @@ const RETRY_MS: u64 = 1000;
 /// The timeouts that are tried for a device that cannot be stopped, in seconds. A long one leaves time to replace a killed guard.
 const SPARE_TIMEOUTS_S: [u32; 2] = [600, 60];
 /// Why the guard does not exit.
-pub(super) const CANNOT_STOP: &str = "the watchdog cannot be stopped (nowayout), so the guard keeps feeding it; the machine is reset if the guard is terminated";
+pub(super) const CANNOT_STOP: &str = "the watchdog cannot be stopped (nowayout), so the guard keeps feeding it; \
+    the machine is reset if the guard is terminated";
 
 /// The guard's watchdog.
 #[derive(Debug)]

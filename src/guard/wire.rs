@@ -191,7 +191,10 @@ mod tests {
             serde_json::to_string(&RequestKind::Release).unwrap(),
             r#""release""#
         );
-        let state = r#"{"state":{"postmaster":7,"exits":1,"last_exit":9,"clean":false,"fencing":false,"fenced":2,"armed":[3,4000],"watchdog":"off","later":1}}"#;
+        let state = concat!(
+            r#"{"state":{"postmaster":7,"exits":1,"last_exit":9,"clean":false,"#,
+            r#""fencing":false,"fenced":2,"armed":[3,4000],"watchdog":"off","later":1}}"#
+        );
         let Event::State(parsed) = serde_json::from_str(state).unwrap() else {
             panic!()
         };

@@ -33,7 +33,8 @@ pub(crate) const PARAMETER: &str = "session_preload_libraries";
 
 /// The operator's `session_preload_libraries`, which the daemon's sessions override.
 pub(crate) const OPERATORS_LIBRARIES: &str = "(SELECT setting FROM pg_file_settings \
-    WHERE lower(name COLLATE \"C\") = 'session_preload_libraries' AND sourcefile NOT LIKE '%/matriarch_hold.conf' ORDER BY seqno DESC LIMIT 1)";
+    WHERE lower(name COLLATE \"C\") = 'session_preload_libraries' AND sourcefile NOT LIKE '%/matriarch_hold.conf' \
+    ORDER BY seqno DESC LIMIT 1)";
 
 /// Serializes the changes of the settings file. True once the server has been reloaded because that file cannot be written.
 static SETTINGS: Mutex<bool> = Mutex::new(false);

@@ -366,7 +366,7 @@ pub(super) fn cannot_be_renamed(path: &Path) -> bool {
     let modes = AccessFlags::W_OK | AccessFlags::X_OK;
     let writable = faccessat(AT_FDCWD, parent, modes, AtFlags::AT_EACCESS).is_ok();
     drop(held);
-    let writable = writable || nix::unistd::geteuid().is_root() && only_root_can_change(path);
+    let writable = writable || (nix::unistd::geteuid().is_root() && only_root_can_change(path));
     path.exists() && (own != above || !writable)
 }
 

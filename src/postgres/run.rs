@@ -128,8 +128,9 @@ impl Program {
 
     /// Returns when the process `pid`, which runs it, has exceeded its deadline.
     async fn expired(&self, pid: Option<u32>) {
-        let Some(pid) = pid.filter(|_| self.is_long).map(u32::cast_signed) else {
-            return tokio::time::sleep(self.deadline).await;
+        let pid = match pid {
+            Some(pid) if self.is_long => pid.cast_signed(),
+            _ => return tokio::time::sleep(self.deadline).await,
         };
         let measure = || {
             let servers = self.servers.iter().flat_map(|dir| working_in(dir));
@@ -186,7 +187,7 @@ impl Outcome {
             "out of memory",
             "error while loading shared libraries",
         ];
-        self.killed || !self.success && SYSTEM_ERRORS.iter().any(|error| self.last_lines.contains(error))
+        self.killed || (!self.success && SYSTEM_ERRORS.iter().any(|error| self.last_lines.contains(error)))
     }
 }
 

@@ -211,9 +211,10 @@ impl Authentication<'_> {
         self.answer_server(scram_client.prove(proven.as_ref().map(|(key, _)| key)).as_bytes())
             .await?;
         let theirs = self.server_message(SASL_ENDS).await?;
-        let (key, ours) = proven
-            .filter(|_| scram_client.is_proven_by(&theirs))
-            .ok_or(ScramError::Malformed)?;
+        if !scram_client.is_proven_by(&theirs) {
+            return Err(ScramError::Malformed.into());
+        }
+        let (key, ours) = proven.ok_or(ScramError::Malformed)?;
         self.server_message(OK).await?;
         let proof = encode(b'R', &[&SASL_ENDS.to_be_bytes(), ours.as_bytes()]);
         Ok((Credentials::Key(Box::new(key)), proof))

@@ -103,7 +103,8 @@ impl Refusal {
             }
             Self::TooMany => Some("The limit is proxy.max_connections."),
             Self::TooManyLogins | Self::Evicted => Some(
-                "Retry the connection. Check for bursts of connections, clients that stall during authentication, and a slow authentication service.",
+                "Retry the connection. Check for bursts of connections, clients that stall during authentication, \
+                 and a slow authentication service.",
             ),
             Self::TooManyFromAddress => Some("The limit is proxy.max_connections_per_client."),
             Self::UnsupportedVersion => Some("Use protocol version 3."),

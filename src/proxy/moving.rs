@@ -393,7 +393,8 @@ async fn is_allowed(
     };
     let effects = proxy.superuser.effects(proxy, &scan).await?;
     effects.allow(&session.state).map_err(|why| {
-        let object = effects.obstacles().first().map_or("a custom parameter that the old server did not have", String::as_str).escape_debug();
+        let first = effects.obstacles().first();
+            let object = first.map_or("a custom parameter that the old server did not have", String::as_str).escape_debug();
         proxy.note_once(format!(
             "sessions in database \"{database}\" could not be moved to the new primary: {object} can change session state"
         ));

@@ -41,13 +41,11 @@ pub(crate) fn parse(bytes: &[u8]) -> ProxyHeader {
     let local = version & 0xf == 0;
     let from = match family >> 4 {
         _ if local => None,
-        1 => rest
+        1 if rest.len() >= 12 => rest
             .first_chunk::<4>()
-            .filter(|_| rest.len() >= 12)
             .map(|octets| IpAddr::V4(Ipv4Addr::from(*octets))),
-        2 => rest
+        2 if rest.len() >= 36 => rest
             .first_chunk::<16>()
-            .filter(|_| rest.len() >= 36)
             .map(|octets| IpAddr::V6(Ipv6Addr::from(*octets))),
         _ => None,
     };

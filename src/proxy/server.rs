@@ -101,13 +101,12 @@ pub(crate) fn choose(
         .iter()
         .filter(|server| !tried.contains(server) && (options.ro_on_primary || !routes.is_primary(server)))
         .min_by_key(|server| load(server));
-    let replica = replica.cloned().map(|server| (server, None));
-    // A reader at the primary gets the same guarantees as one at a replica.
-    replica.or_else(|| {
-        primary()
-            .filter(|_| options.ro_on_primary)
-            .map(|(server, _)| (server, None))
-    })
+    match replica {
+        Some(server) => Some((server.clone(), None)),
+        // A reader at the primary gets the same guarantees as one at a replica.
+        None if options.ro_on_primary => primary().map(|(server, _)| (server, None)),
+        None => None,
+    }
 }
 
 impl ServerSearch<'_> {
@@ -143,7 +142,7 @@ impl ServerSearch<'_> {
                 .options
                 .hold_ms
                 .saturating_sub(clock::now().since(self.started_at));
-            if left == 0 || self.port == Port::Rw && now.is_isolated {
+            if left == 0 || (self.port == Port::Rw && now.is_isolated) {
                 return Err(Some(refusal));
             }
             let untried = self.port == Port::Ro

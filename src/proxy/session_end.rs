@@ -61,7 +61,9 @@ impl Relay {
     /// Sends the final error, as far as the client accepts it at once, and closes both connections.
     pub(crate) fn close(mut self, end: End) {
         let can_send_error = self.can_send_error();
-        let words = self.final_message(end).filter(|_| can_send_error);
+        // This also counts the session, so it is needed even if nothing can be sent.
+        let message = self.final_message(end);
+        let words = if can_send_error { message } else { None };
         self.client
             .stream
             .close_with(words.as_deref().unwrap_or_default());

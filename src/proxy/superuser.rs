@@ -48,7 +48,8 @@ const RULES: &str = include_str!("hba.sql");
 const FOR_LOGINS: &str = "SET plan_cache_mode = force_generic_plan";
 /// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too.
 const PLACEHOLDERS: &str = "SELECT 'parameter ' || name, 'SET ' || name FROM pg_file_settings WHERE strpos(name, '.') > 0 \
-    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") FROM pg_catalog.pg_show_all_settings())";
+    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") \
+    FROM pg_catalog.pg_show_all_settings())";
 const OBJECTS: &str = include_str!("objects.sql");
 /// A database with this many objects to read is not judged.
 const MAX_OBJECTS: u16 = 20_000;
@@ -299,13 +300,15 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
         database: key.1.clone(),
         is_old_primary: true,
     };
-    let own_role = options
-        .own_role
-        .clone()
-        .filter(|_| options.move_sessions != MoveSessions::Never)?;
+    if options.move_sessions == MoveSessions::Never {
+        return None;
+    }
+    let own_role = options.own_role.clone()?;
     let mut expected = lock(&proxy.superuser.expected);
-    (expected.len() < PREPARED_DATABASES && !expected.contains_key(&key))
-        .then(|| expected.insert(key.clone(), None))?;
+    if expected.len() >= PREPARED_DATABASES || expected.contains_key(&key) {
+        return None;
+    }
+    expected.insert(key.clone(), None);
     let proxy = proxy.clone();
     tokio::spawn(async move {
         let shared = &proxy.superuser;

@@ -125,7 +125,7 @@ fn binding(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 impl ServerTls {
     /// Whether the proxy may send a password or an md5 hash on this connection: its server has proven its identity.
     pub(crate) fn trusts(&self, stream: &Stream) -> bool {
-        stream.is_encrypted() && self.is_proven || stream.is_local()
+        (stream.is_encrypted() && self.is_proven) || stream.is_local()
     }
 
     fn load(options: &ProxyOptions) -> Result<Self, ProxyError> {

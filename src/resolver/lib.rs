@@ -116,7 +116,9 @@ pub async fn refresh(hosts: impl Fn() -> Vec<String>, file: Option<PathBuf>) {
                 .entry(name)
                 .or_insert_with_key(|name| tasks.spawn(follow(name.clone())));
         }
-        if let Some(file) = file.clone().filter(|_| saved != all()) {
+        if let Some(file) = file.clone()
+            && saved != all()
+        {
             saved = all();
             let addresses = saved.clone();
             // Without the file, only a start while the name server is down fails to find the others.

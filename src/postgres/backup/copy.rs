@@ -54,11 +54,13 @@ const SETTINGS: [(&str, &str); 7] = [
 ];
 /// The time in which a server exits after one of its processes has crashed.
 const CRASH_REPORT: std::time::Duration = std::time::Duration::from_secs(10);
-const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am a ON a.oid = c.relam \
+const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid \
+    JOIN pg_am a ON a.oid = c.relam \
     WHERE a.amname = 'btree' AND c.relkind = 'i' AND c.relpersistence = 'p' AND i.indisvalid AND i.indisready";
 /// amcheck reads tables since PostgreSQL 14.
 const CHECK_TABLES: &str = "SELECT format('table %s, block %s: %s', c.oid::regclass, v.blkno, v.msg) \
-    FROM (SELECT oid FROM pg_class WHERE relkind IN ('r', 'm', 't') AND relpersistence = 'p' AND relam = 2 OFFSET 0) c, verify_heapam(c.oid, true, true) v LIMIT 1";
+    FROM (SELECT oid FROM pg_class WHERE relkind IN ('r', 'm', 't') AND relpersistence = 'p' \
+    AND relam = 2 OFFSET 0) c, verify_heapam(c.oid, true, true) v LIMIT 1";
 
 /// A publisher does not send changes again that were confirmed after the recovery target, so a subscription would skip them without an
 /// error. Unlike ALTER SUBSCRIPTION, this covers all databases and fires no event trigger.
@@ -225,7 +227,7 @@ impl BackupCopy {
             self.repository
                 .recovery(&plan.target, attempt.source, Some(&self.data_dir())),
         );
-        let logged = LOGGED.iter().filter(|_| plan.mode.replaces_data());
+        let logged: &[&str] = if plan.mode.replaces_data() { &LOGGED } else { &[] };
         let inherited = INHERITED
             .iter()
             .chain(logged)
@@ -299,7 +301,7 @@ impl BackupCopy {
                         .failure("could not read WAL from the archive", &error)
                 })
             } else if why.contains("could not create symbolic link")
-                || why.contains("\" does not exist") && why.starts_with("directory")
+                || (why.contains("\" does not exist") && why.starts_with("directory"))
             {
                 transient!(
                     "a tablespace was created between the backup and the target. Hint: choose a target \

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-/// How much earlier the search begins, microseconds: transactions begin before their commits, and names are logged once in a checkpoint cycle.
+/// How much earlier the search begins, microseconds: transactions begin before their commits, and names are logged once in a checkpoint
+/// cycle.
 const MARGIN_US: i64 = 1_800_000_000;
 /// The OID, the file number and the name of each relation; the name is empty unless it is a table.
 const RELATIONS: &str = "SELECT c.oid, pg_catalog.pg_relation_filenode(c.oid), CASE WHEN relkind IN ('r', 'm', 'p') \

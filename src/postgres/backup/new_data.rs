@@ -23,7 +23,8 @@ const CURRENT_FILES: &str = "SELECT path, pg_catalog.pg_read_binary_file(path) F
     UNION ALL SELECT 'pg_wal/' || name FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '[.]history$') AS file(path), \
     pg_catalog.pg_stat_file(path, true) WHERE NOT isdir AND size < 1048576 \
     AND path !~ '^(postmaster[.]|backup_|tablespace_map|current_logfiles|[.]s[.]PGSQL)|[.](signal|log|csv|matriarch-tmp)$'";
-const OLDEST_SEGMENT: &str = "SELECT '00000001' || min(substr(name, 9) COLLATE \"C\") FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
+const OLDEST_SEGMENT: &str = "SELECT '00000001' || min(substr(name, 9) COLLATE \"C\") \
+    FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
 /// The source's report lists them only after its next disk check.
 const TABLESPACES: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
     WHERE pg_catalog.pg_tablespace_location(oid) !~ '^($|pg_tblspc/)'";

@@ -128,8 +128,12 @@ impl Repository {
 
     /// If PostgreSQL archives to two repositories, a `restore_command` for each alone.
     pub fn restore_commands(&self) -> Vec<String> {
-        let both = self.attached.iter().filter(|_| self.attached.len() > 1);
-        both.map(|repo| self.config.restore_command(Some(*repo), None))
+        if self.attached.len() < 2 {
+            return Vec::new();
+        }
+        self.attached
+            .iter()
+            .map(|repo| self.config.restore_command(Some(*repo), None))
             .collect()
     }
 
@@ -255,7 +259,8 @@ impl Repository {
     pub(super) fn failure(&self, what: &str, message: &str) -> Failure {
         let mut why = self.printable(message);
         if why.contains("is not later than latest backup label") {
-            why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; see Clocks in docs/reference/backups.md";
+            why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; \
+                see Clocks in docs/reference/backups.md";
         }
         if why.contains("No space left") && !what.contains("WAL") {
             why += ". Hint: if the repository is full, see docs/runbook.md#repository-space-low";
@@ -691,7 +696,7 @@ impl Repository {
                 since.is_ok_and(|since| since.elapsed().is_ok_and(|waited| waited > STUCK))
             };
             let is_stuck = queue.iter().any(has_waited) && !queue.iter().any(|name| name == HOLD);
-            let name = queue.iter().max().filter(|_| is_stuck);
+            let name = if is_stuck { queue.iter().max() } else { None };
             Ok(name.map(|name| postgres.wal().dir().join(name.trim_end_matches(".ready"))))
         };
         let push = async {
@@ -784,7 +789,9 @@ impl Repository {
             let space = line
                 .split_once(") => ")
                 .and_then(|(head, place)| Some((head.rsplit_once('(')?.1.parse().ok()?, place.to_owned())));
-            spaces.extend(space.filter(|_| is_listed));
+            if is_listed {
+                spaces.extend(space);
+            }
             is_listed |= line.trim() == "tablespaces:";
         };
         self.run(self.command("info", SHORT).arg(format!("--set={label}")), read)
@@ -972,7 +979,10 @@ fn parse_stanza(info: &Value, damaged: &BTreeSet<String>, target: Option<&Recove
     });
     let own = || items(info, "backup").filter(|backup| number(backup, "/database/id") == Some(id));
     let fits = |size: &u64| {
-        let is_in = |backup: &Value, at: Lsn| matches!(WalFile::parse(text(backup, "/archive/start"), *size), Some(WalFile::Segment(_, start)) if (start.0..start.0 + size).contains(&at.0));
+        let is_in = |backup: &Value, at: Lsn| match WalFile::parse(text(backup, "/archive/start"), *size) {
+            Some(WalFile::Segment(_, start)) => (start.0..start.0 + size).contains(&at.0),
+            _ => false,
+        };
         own().all(|backup| {
             text(backup, "/lsn/start")
                 .parse()

@@ -121,11 +121,16 @@ impl ConfFiles {
                 continue;
             }
             let place = setup.config_dir.join(path);
-            let dir = place.parent().filter(|_| text.is_some()).unwrap_or(&place);
+            let dir = match place.parent() {
+                Some(parent) if text.is_some() => parent,
+                _ => &place,
+            };
             if !files::exists(dir) {
                 files::make_private_dir(dir, self.postgres.owner())?;
             }
-            if let Some(text) = text.as_ref().filter(|_| !files::exists(&place)) {
+            if let Some(text) = text.as_ref()
+                && !files::exists(&place)
+            {
                 files::replace(&place, text.bytes(), self.postgres.owner())?;
             }
         }

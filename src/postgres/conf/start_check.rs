@@ -413,19 +413,17 @@ fn read(stderr: &[String], tried: &TriedFiles) -> Result<Option<Fault>, Postgres
         Some(fatal) if fatal.starts_with("could not load") && fatal.contains("hba") => {
             Ok(Some(Fault::Hba(hba.unwrap_or_else(|| fatal.to_owned()))))
         }
-        Some(fatal) => {
+        Some(fatal) if fatal.ends_with("contains errors") => {
             // Its value may be a secret.
-            let invalid = stderr
-                .iter()
-                .filter(|_| fatal.ends_with("contains errors"))
-                .find_map(|line| {
-                    let (name, _) = line.split_once("parameter \"")?.1.split_once('"')?;
-                    Some(format!(
-                        "parameter {name} is invalid; pg_file_settings shows where it is set"
-                    ))
-                });
+            let invalid = stderr.iter().find_map(|line| {
+                let (name, _) = line.split_once("parameter \"")?.1.split_once('"')?;
+                Some(format!(
+                    "parameter {name} is invalid; pg_file_settings shows where it is set"
+                ))
+            });
             Ok(Some(Fault::Start(invalid.unwrap_or_else(|| fatal.to_owned()))))
         }
+        Some(fatal) => Ok(Some(Fault::Start(fatal.to_owned()))),
         // Before its logging is set up, the server prints plain messages.
         None => match stderr.iter().find_map(|line| line.strip_prefix("postgres: ")) {
             Some(why) => Ok(Some(Fault::Start(why.to_owned()))),

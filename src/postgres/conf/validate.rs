@@ -90,7 +90,7 @@ impl StartCheck {
             let too_much = given.zip(buffers).and_then(|(name, blocks)| {
                 Some(Refused {
                     name: name.clone(),
-                    // The kernel refuses larger allocations.
+                    // The kernel refuses an allocation that exceeds memory and swap.
                     why: exceeds_memory(
                         blocks.saturating_mul(BLOCK),
                         matriarch_base::proc::total_memory()?,
@@ -142,7 +142,8 @@ fn read(stderr: &[String], parameters: &BTreeMap<String, String>) -> Vec<Refused
                 });
             }
         } else if let Some(more) = line.strip_prefix("DETAIL:  ").or(line.strip_prefix("HINT:  "))
-            && let Some(refused) = found.last_mut().filter(|_| open)
+            && open
+            && let Some(refused) = found.last_mut()
         {
             refused.why.push_str(&format!("; {}", more.trim_end_matches('.')));
         }

@@ -236,8 +236,10 @@ fn recovery(setup: &Setup, conf: &ServerConf) -> BTreeMap<String, String> {
     ];
     // Beside a target, PostgreSQL refuses even an empty one.
     let has_target = TARGETS.iter().any(|name| conf.recovery.contains_key(*name));
-    let unset = TARGETS.iter().filter(|_| !has_target);
-    let mut all: BTreeMap<String, String> = unset.map(|name| ((*name).to_owned(), String::new())).collect();
+    let mut all = BTreeMap::new();
+    if !has_target {
+        all.extend(TARGETS.map(|name| (name.to_owned(), String::new())));
+    }
     all.insert("recovery_target_timeline".to_owned(), "latest".to_owned());
     all.extend(conf.recovery.clone());
     let upstream = conf.upstream.as_ref();

@@ -26,12 +26,12 @@ impl NewData {
     ) -> Result<(), PostgresError> {
         let setup = self.postgres.setup();
         // A server of another cluster does not report its tablespaces. pg_basebackup ignores the mapping of one that it does not have.
-        let spaces = match self.postgres.old_data().newest()?.filter(|_| spaces.is_empty()) {
-            Some(old) => self
+        let spaces = match self.postgres.old_data().newest()? {
+            Some(old) if spaces.is_empty() => self
                 .postgres
                 .external_dirs()
                 .source_of(&old, &setup.basebackup_options)?,
-            None => spaces.to_vec(),
+            _ => spaces.to_vec(),
         };
         let (target, layout) = self.stage(&spaces).await?;
         let is_spread = layout

@@ -187,7 +187,11 @@ fn lineage_in(marker: &str, scope: &str) -> serde_json::Result<Option<Lineage>> 
         lineage: Option<Lineage>,
     }
     let marker: Marker = serde_json::from_str(marker)?;
-    Ok(marker.lineage.filter(|_| marker.scope == scope))
+    Ok(if marker.scope == scope {
+        marker.lineage
+    } else {
+        None
+    })
 }
 
 fn is_marked(dir: &Path, scope: &str) -> bool {

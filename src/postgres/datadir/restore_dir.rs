@@ -120,7 +120,10 @@ impl CopyDir {
 
     /// Ends what a killed server has left.
     pub(crate) fn end_server(&self) -> Result<(), PostgresError> {
-        for _ in (0..500).take_while(|_| kill_orphans(&self.data())) {
+        for _ in 0..500 {
+            if !kill_orphans(&self.data()) {
+                break;
+            }
             std::thread::sleep(Duration::from_millis(10));
         }
         free_memory_below(self.path());
@@ -251,9 +254,9 @@ impl CopyDir {
         let mut names = entries(from)?;
         names.retain(|name| {
             DATA.contains(&name.as_str())
-                || name.starts_with("pg_")
+                || (name.starts_with("pg_")
                     && ![SPACES, "pg_log"].contains(&name.as_str())
-                    && from.join(name).is_dir()
+                    && from.join(name).is_dir())
         });
         let (version, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name == VERSION);
         if part_name.is_some() {

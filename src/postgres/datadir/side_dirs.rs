@@ -227,9 +227,11 @@ impl DataDirs {
     /// The location that contains `place`, if that is a part of a clone or of old data of this node.
     pub(super) fn location_of<'a>(&self, place: &'a Path) -> Option<&'a Path> {
         let name = place.file_name()?.to_string_lossy();
-        place
-            .parent()
-            .filter(|_| name.starts_with(&format!("{}.", self.tag())))
+        if name.starts_with(&format!("{}.", self.tag())) {
+            place.parent()
+        } else {
+            None
+        }
     }
 
     /// Several members may keep their copies in one directory.
@@ -460,7 +462,10 @@ pub(super) fn location(place: &Path) -> &Path {
     let is_part = place
         .file_name()
         .is_some_and(|name| name.to_string_lossy().starts_with(HIDDEN));
-    place.parent().filter(|_| is_part).unwrap_or(place)
+    match place.parent() {
+        Some(parent) if is_part => parent,
+        _ => place,
+    }
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ impl InstanceKind {
             },
             Self::UpgradeCopy => exception == Libraries,
             Self::UpgradeTrial => {
-                matches!(exception, Libraries | Buffers) || exception == Workers && major >= 15
+                matches!(exception, Libraries | Buffers) || (exception == Workers && major >= 15)
             }
             Self::UpgradeTarget => matches!(exception, Network | Workers),
         }

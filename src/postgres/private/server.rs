@@ -108,13 +108,16 @@ impl PrivateServer {
             result = Box::pin(client) => return result.map(Ok),
             exit = self.postgres.binaries().watch(program, |_| (), read) => exit?,
         };
-        Ok(completed.filter(|_| exit.success).ok_or_else(|| {
-            shared_memory::free(&self.data_dir);
-            EarlyExit {
-                was_ready,
-                was_interrupted: exit.was_interrupted(),
-                why: fatal.unwrap_or(exit.last_lines),
-            }
+        if exit.success
+            && let Some(completed) = completed
+        {
+            return Ok(Ok(completed));
+        }
+        shared_memory::free(&self.data_dir);
+        Ok(Err(EarlyExit {
+            was_ready,
+            was_interrupted: exit.was_interrupted(),
+            why: fatal.unwrap_or(exit.last_lines),
         }))
     }
 

@@ -18,7 +18,8 @@ readers AS MATERIALIZED (
     WHEN s.wait_event_type = 'Lock' THEN r.pid IN (
       SELECT h.pid FROM pg_catalog.pg_locks w JOIN pg_catalog.pg_locks h USING (locktype, database, relation)
       WHERE w.pid = s.pid AND NOT w.granted AND h.granted)
-    WHEN r.application_name = pg_catalog.current_setting('application_name') AND pg_catalog.pg_get_userbyid(r.usesysid) = session_user THEN false
+    WHEN r.application_name = pg_catalog.current_setting('application_name') AND pg_catalog.pg_get_userbyid(r.usesysid) = session_user \
+    THEN false
     WHEN s.wait_event = 'RecoveryConflictTablespace' THEN r.xact_start IS NOT NULL
     WHEN s.wait_event IN ('RecoveryConflictSnapshot', 'BufferPin', 'BufferCleanup') THEN r.backend_xmin IS NOT NULL
   END)

@@ -6,8 +6,8 @@
 //! from the primary. Everywhere else the slot's file is copied from the primary while the standby is down, which reads slots only when
 //! it starts, and the slot is advanced from then on.
 //!
-//! A listed logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
-//! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
+//! A listed logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an
+//! error. That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
 //! standby, clone and backup. That record follows the creation, so an *intent* precedes it: `matriarch_slot_<name>.<timeline>`. The primary
 //! of that timeline may repeat the creation; for any other, the slot may have had a consumer.
 
@@ -50,7 +50,8 @@ const LIST: &str = r#"SELECT server.*, slot_name::text AS name, database::text, 
          (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE AS is_ahead,
          pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase') AS definition,
          pg_catalog.encode(pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/matriarch.note', 0, 32, true), 'escape') AS note
-         FROM (SELECT CASE WHEN NOT standby THEN pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8) END AS timeline,
+         FROM (SELECT CASE WHEN NOT standby
+           THEN pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8) END AS timeline,
              CASE WHEN standby THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END::text AS wal_position,
              pg_catalog.current_setting('max_replication_slots')::int AS slot_limit,
              pg_catalog.current_setting('synchronized_standby_slots', true) AS standby_slots,
@@ -115,7 +116,8 @@ impl Slots {
         if !has_existed {
             self.connections.rows(KEEP_RECORD, RECORD, &[&origin]).await?;
         }
-        if let Some(xid) = oldest_xid.filter(|_| synchronized)
+        if synchronized
+            && let Some(xid) = oldest_xid
             && let Err(why) = self.skip_record(name, database, xid).await
         {
             tracing::debug!("{why}");
@@ -132,14 +134,15 @@ impl Slots {
         database: &str,
         creation: impl Future<Output = Result<T, PostgresError>>,
     ) -> Result<T, PostgresError> {
-        const WRITE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_create($1) \
-             WHERE pg_catalog.pg_replication_origin_oid($1) IS NULL";
+        const WRITE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
+            pg_catalog.pg_replication_origin_create($1) WHERE pg_catalog.pg_replication_origin_oid($1) IS NULL";
         const END: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
         // A synchronous commit would keep its lock on the catalog for as long as no standby answers.
         const ARRIVED: &str = "SELECT coalesce(pg_catalog.bool_and(flush_lsn >= $1::text::pg_lsn), \
-             pg_catalog.current_setting('synchronous_standby_names') = '') FROM pg_catalog.pg_stat_replication WHERE sync_state IN ('sync', 'quorum')";
-        const WITHDRAW: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
-             FROM pg_catalog.pg_replication_origin WHERE roname = $1 \
+             pg_catalog.current_setting('synchronous_standby_names') = '') FROM pg_catalog.pg_stat_replication \
+             WHERE sync_state IN ('sync', 'quorum')";
+        const WITHDRAW: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
+            pg_catalog.pg_replication_origin_drop(roname) FROM pg_catalog.pg_replication_origin WHERE roname = $1 \
              AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $2::text::name)";
         let announce = async {
             // Nothing is written while the database does not exist.
@@ -453,8 +456,8 @@ impl SlotFiles {
     }
 }
 
-/// A slot's file with this value of the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in version 5,
-/// that of PostgreSQL 17 to 19; older ones have no such flag.
+/// A slot's file with this value of the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in
+/// version 5, that of PostgreSQL 17 to 19; older ones have no such flag.
 fn with_synced(mut state: Vec<u8>, is_synced: bool) -> Vec<u8> {
     const HEAD: usize = 8;
     const SYNCED: usize = 193;

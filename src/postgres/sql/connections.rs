@@ -18,7 +18,8 @@ use tokio_postgres::{Client, Row, Statement};
 
 /// So many connections are always reused; more only while a third of `max_connections` is left for clients.
 const ALWAYS_REUSED: usize = 8;
-const HAS_ROOM: &str = "SELECT count(*) * 3 <= current_setting('max_connections')::int * 2 FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
+const HAS_ROOM: &str = "SELECT count(*) * 3 <= current_setting('max_connections')::int * 2 FROM pg_stat_get_activity(NULL) \
+    WHERE backend_type = 'client backend'";
 /// Time in which the server notices that connections were closed.
 const CLOSED_WITHIN: Duration = Duration::from_millis(50);
 

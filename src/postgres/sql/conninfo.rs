@@ -128,7 +128,8 @@ impl Setup {
         self.conninfo(&self.superuser, (host, &[]), self.port, None).0
     }
 
-    /// Builds a connection string that refers to the password file. With `addresses`, libpq uses the host's name only to verify its certificate.
+    /// Builds a connection string that refers to the password file. With `addresses`, libpq uses the host's name only to verify its
+    /// certificate.
     fn conninfo(
         &self,
         login: &Login,

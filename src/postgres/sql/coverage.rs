@@ -12,7 +12,8 @@ const OVERRIDES: &str = "
 SELECT coalesce(nullif(concat_ws(' in ', 'role ' || rolname, 'database ' || datname), ''), 'all roles')
 FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item
   LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
-WHERE position('session_preload_libraries=' IN textsend(item)) = 1 AND position('matriarch_hold.so' IN textsend(item)) = 0 ORDER BY 1 LIMIT 5";
+WHERE position('session_preload_libraries=' IN textsend(item)) = 1 AND position('matriarch_hold.so' IN textsend(item)) = 0 \
+ORDER BY 1 LIMIT 5";
 /// The workers that apply a subscription, and are not exempt.
 const WORKERS: &str = "SELECT w.pid FROM pg_stat_get_subscription(NULL) w JOIN pg_subscription s ON s.oid = subid \
     WHERE relid IS NULL AND lower(subsynccommit COLLATE \"C\") <> 'local'";

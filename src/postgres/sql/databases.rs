@@ -21,9 +21,10 @@ const ATTEMPTS: usize = 3;
 const DATABASES: &str = "SELECT oid, textsend(datname) FROM pg_database \
     WHERE (datallowconn AND NOT datistemplate OR $1 AND datname <> 'template0') AND datconnlimit <> -2 ORDER BY oid";
 
-/// A text that changes with each change of the database `$1` named `$2`, even one that is rolled back; no row if a login would be refused, or
-/// would wait for a lock. Such a login keeps its connection until the lock is released, whether or not its client still waits.
-const VERSION: &str = "SELECT concat(xmin, ' ', xmax) FROM pg_database WHERE oid = $1 AND textsend(datname) = $2 AND datallowconn AND datconnlimit <> -2 \
+/// A text that changes with each change of the database `$1` named `$2`, even one that is rolled back; no row if a login would be refused,
+/// or would wait for a lock. Such a login keeps its connection until the lock is released, whether or not its client still waits.
+const VERSION: &str = "SELECT concat(xmin, ' ', xmax) FROM pg_database WHERE oid = $1 AND textsend(datname) = $2 AND datallowconn \
+    AND datconnlimit <> -2 \
     AND NOT EXISTS (SELECT FROM pg_locks WHERE (classid, objid) = ('pg_database'::regclass, $1) AND mode = 'AccessExclusiveLock')";
 
 /// The collations of the current database that depend on a library: a description, the OID, and the recorded and the actual
@@ -47,12 +48,14 @@ WHERE provider <> 'b' AND locale NOT IN ('C', 'POSIX') ORDER BY id LIMIT 100) AS
 /// The most collations of all databases together whose order is tested.
 const MAX_COLLATIONS: usize = 200;
 
-/// Sets `matriarch.digest` to a digest of the order in which the collation `%s` sorts about 10,000 strings: every Latin, Greek and Cyrillic character and a sample
-/// of the others, alone and between letters and digits, where punctuation and contractions matter.
+/// Sets `matriarch.digest` to a digest of the order in which the collation `%s` sorts about 10,000 strings: every Latin, Greek and Cyrillic
+/// character and a sample of the others, alone and between letters and digits, where punctuation and contractions matter.
 const ORDER: &str = r#"
-SELECT set_config('matriarch.digest', left(encode(sha256(textsend(string_agg(word, ' ' ORDER BY word COLLATE %s, word COLLATE "C"))), 'hex'), 12), true)
+SELECT set_config('matriarch.digest', left(encode(sha256(textsend(string_agg(word, ' '
+  ORDER BY word COLLATE %s, word COLLATE "C"))), 'hex'), 12), true)
 FROM (SELECT prefix || chr(code) || suffix AS word
-  FROM (SELECT generate_series(32, 126) UNION ALL SELECT generate_series(160, 1327) UNION ALL SELECT generate_series(1328, 131071, 97)) AS codes (code),
+  FROM (SELECT generate_series(32, 126) UNION ALL SELECT generate_series(160, 1327)
+    UNION ALL SELECT generate_series(1328, 131071, 97)) AS codes (code),
     (VALUES ('', ''), ('a', 'a'), ('1', '1'), ('c', 'h')) AS contexts (prefix, suffix)
   WHERE code < 127 OR getdatabaseencoding() = 'UTF8' AND code NOT BETWEEN 55296 AND 57343) AS words"#;
 

@@ -101,14 +101,18 @@ impl Drain {
         let spent = now.since(self.begun);
         if at_work == 0 && awaited == 0 {
             self.idle = now;
-            return spent >= NOTICE_WAIT_MS && now.since(self.progress) >= STALLED_MS
-                || drained >= self.proxies && (spent >= LOGIN_WAIT_MS || !is_logging_in());
+            let is_stalled = spent >= NOTICE_WAIT_MS && now.since(self.progress) >= STALLED_MS;
+            if is_stalled {
+                return true;
+            }
+            return drained >= self.proxies && (spent >= LOGIN_WAIT_MS || !is_logging_in());
         }
         if at_work < self.fewest || awaited > 0 {
             self.fewest = self.fewest.min(at_work);
             self.progress = now;
         }
-        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress.max(self.idle)) >= STALLED_MS
+        let is_stalled = spent >= MIN_WAIT_MS && now.since(self.progress.max(self.idle)) >= STALLED_MS;
+        spent >= MAX_WAIT_MS || is_stalled
     }
 }
 

@@ -10,8 +10,8 @@ use std::sync::PoisonError;
 const IS_LOGGED: &str = "SELECT current_setting('log_connections') NOT IN ('off', '') OR current_setting('log_disconnections')::boolean";
 
 impl Connections {
-    /// Logs in once with the libraries of a client, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
-    /// is overloaded, or the login waits for a lock.
+    /// Logs in once with the libraries of a client, and disconnects. A server that does not answer has only failed if its postmaster has
+    /// not run meanwhile; otherwise it is overloaded, or the login waits for a lock.
     pub async fn test_login(&self, postmaster: i32) -> CheckResult {
         let before = Process::of(postmaster).scheduling();
         let (why, has_timed_out) =

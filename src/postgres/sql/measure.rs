@@ -22,11 +22,14 @@ const FILES: &str = r#"
 WITH settings AS (SELECT lower(name COLLATE "C") AS name, setting, sourcefile, seqno, applied FROM pg_file_settings
   WHERE sourcefile NOT LIKE '%/matriarch_hold.conf')
 SELECT json_build_object(
-  'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only' AND setting COLLATE "C" ~* '^(on|t|y|1)'),
-  'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE name IS NOT NULL AND sourcefile LIKE '%/postgresql.auto.conf'),
+  'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only'
+    AND setting COLLATE "C" ~* '^(on|t|y|1)'),
+  'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE name IS NOT NULL
+    AND sourcefile LIKE '%/postgresql.auto.conf'),
   'included', (SELECT coalesce(json_object_agg(name, setting ORDER BY seqno), '{}') FROM settings
     WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/postgresql.auto.conf' AND sourcefile <> current_setting('config_file')),
-  'archive', (SELECT json_object_agg(name, setting) FROM pg_catalog.pg_show_all_settings() WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
+  'archive', (SELECT json_object_agg(name, setting) FROM pg_catalog.pg_show_all_settings()
+    WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
   'hba_error', (SELECT format('line %s: %s', line_number, rtrim(split_part(split_part(error, chr(34), 1), ':', 1)))
     FROM pg_hba_file_rules WHERE error IS NOT NULL AND error NOT LIKE '%cannot match because%' LIMIT 1),
   'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),

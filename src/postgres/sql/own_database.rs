@@ -1,8 +1,9 @@
 //! Keeps the daemon working while its own database is obstructed (`docs/design.md`, "What applications write").
 //!
-//! The owner of that database can close or rename it, and can lock its catalogs with `VACUUM FULL`. A standby holds or awaits the same locks, also
-//! after the primary is gone. The daemon then takes a detour: it works in `template1`, and keeps no connection there, because that would
-//! make `CREATE DATABASE` fail. On a primary it also ends the obstruction if it can, because that keeps clients and pg_rewind out.
+//! The owner of that database can close or rename it, and can lock its catalogs with `VACUUM FULL`. A standby holds or awaits the same
+//! locks, also after the primary is gone. The daemon then takes a detour: it works in `template1`, and keeps no connection there, because
+//! that would make `CREATE DATABASE` fail. On a primary it also ends the obstruction if it can, because that keeps clients and pg_rewind
+//! out.
 
 use super::connections::Connection;
 use super::routes::{ConnectError, Route};

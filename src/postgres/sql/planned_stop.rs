@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Logical senders, and with a next primary `$1`, the others that have much left to send.
 const UNNEEDED_SENDERS: &str = "SELECT active_pid FROM pg_catalog.pg_get_replication_slots() WHERE slot_type = 'logical' AND active \
     UNION SELECT pid FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() USING (pid) \
-    WHERE CASE WHEN lower(application_name COLLATE \"C\") <> lower($1::text COLLATE \"C\") THEN pg_catalog.pg_current_wal_lsn() - flush_lsn > 64 << 20 END";
+    WHERE CASE WHEN lower(application_name COLLATE \"C\") <> lower($1::text COLLATE \"C\") \
+    THEN pg_catalog.pg_current_wal_lsn() - flush_lsn > 64 << 20 END";
 /// A stop does not wait longer for that list.
 const SENDERS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -103,8 +104,8 @@ impl Session {
         while let Some(pid) = left.first() {
             if clock::now() >= deadline {
                 return Err(permanent!(
-                    "process {pid} on the primary has not exited {} s after it was terminated, and would delay the shutdown. Hint: look it up \
-                     in pg_stat_activity, and try again when it has ended",
+                    "process {pid} on the primary has not exited {} s after it was terminated, and would delay the shutdown. \
+                     Hint: look it up in pg_stat_activity, and try again when it has ended",
                     EXIT_MS / 1_000
                 ));
             }

@@ -38,7 +38,8 @@ SELECT s.standby,
   to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
     AS start_time,
   pg_catalog.current_setting('server_version_num')::bigint AS server_version,
-  (SELECT coalesce(json_agg(json_build_array(pg_catalog.pg_get_userbyid(usesysid), application_name, host(client_addr), ws.state, sync_state,
+  (SELECT coalesce(json_agg(json_build_array(pg_catalog.pg_get_userbyid(usesysid), application_name, host(client_addr), ws.state, \
+  sync_state,
       sync_priority, flush_lsn::text, replay_lsn::text) ORDER BY application_name COLLATE \"C\", pid), '[]')::text
     FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() ws USING (pid)) AS walsenders,
   (SELECT json_object_agg(slot_name, json_build_object(

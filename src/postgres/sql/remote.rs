@@ -31,11 +31,11 @@ impl Postgres {
         let show = format!("SHOW {}", ClusterInfo::PARAMETER);
         let optional = ["\\set ON_ERROR_STOP off", &show, "\\set ON_ERROR_STOP on"];
         // The parameter is read after the timeline for which it vouches. psql exits with the status of the last command.
-        let commands: Vec<&str> = ["IDENTIFY_SYSTEM", "SHOW transaction_read_only"]
-            .into_iter()
-            .chain(optional.into_iter().filter(|_| !is_foreign))
-            .chain(["SHOW server_version_num"])
-            .collect();
+        let mut commands = vec!["IDENTIFY_SYSTEM", "SHOW transaction_read_only"];
+        if !is_foreign {
+            commands.extend(optional);
+        }
+        commands.push("SHOW server_version_num");
         let lines = self.replication_commands(&endpoint, &commands).await?;
         let (system_id, end, is_primary, major) = identified(&lines).ok_or_else(|| unexpected(&lines))?;
         let history = match known

@@ -73,7 +73,8 @@ impl Postgres {
 
 /// Whether the server hashes passwords with MD5, whatever the owner of the session's database has set.
 const USES_MD5: &str = "SELECT lower(CASE source WHEN 'database' THEN coalesce((SELECT file.setting FROM pg_file_settings file \
-    WHERE lower(file.name COLLATE \"C\") = found.name AND error IS NULL ORDER BY seqno DESC LIMIT 1), boot_val) ELSE setting END COLLATE \"C\") <> 'scram-sha-256' \
+    WHERE lower(file.name COLLATE \"C\") = found.name AND error IS NULL \
+    ORDER BY seqno DESC LIMIT 1), boot_val) ELSE setting END COLLATE \"C\") <> 'scram-sha-256' \
     FROM pg_catalog.pg_show_all_settings() found WHERE name = 'password_encryption'";
 
 async fn ensure(
@@ -102,7 +103,8 @@ async fn ensure(
         None => String::new(),
     };
     // In restored data, a password may have expired since.
-    const IS_LIMITED: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text::name AND (rolvaliduntil IS NOT NULL OR rolconnlimit <> -1))";
+    const IS_LIMITED: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text::name \
+        AND (rolvaliduntil IS NOT NULL OR rolconnlimit <> -1))";
     let is_limited: bool = client.value(what, IS_LIMITED, &[&login.username]).await?;
     let limits = if is_limited {
         " VALID UNTIL 'infinity' CONNECTION LIMIT -1"

@@ -112,7 +112,8 @@ impl Session {
     pub async fn skip_incomplete_record(&self, received: Lsn) -> Result<(), PostgresError> {
         const SWITCH: &str = "SELECT pg_catalog.pg_logical_emit_message(false, 'matriarch', 'promotion'), pg_catalog.pg_switch_wal() \
              FROM pg_catalog.pg_control_init() WHERE pg_catalog.pg_current_wal_flush_lsn() - '0/0' <= \
-             pg_catalog.div(greatest($1::int8, pg_catalog.pg_last_wal_receive_lsn() - '0/0'), bytes_per_wal_segment) * bytes_per_wal_segment";
+             pg_catalog.div(greatest($1::int8, pg_catalog.pg_last_wal_receive_lsn() - '0/0'), \
+             bytes_per_wal_segment) * bytes_per_wal_segment";
         let work = async {
             while !self
                 .connections
@@ -161,8 +162,8 @@ impl Session {
     /// Describes the error because of which the server would load none of its configuration files.
     pub async fn configuration_error(&self) -> Result<Option<String>, PostgresError> {
         const ERROR: &str = "SELECT concat('PostgreSQL cannot load its configuration: ', sourcefile || ':' || sourceline || ': ', error) \
-             FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_file_settings WHERE applied) \
-             ORDER BY seqno LIMIT 1";
+             FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_file_settings \
+             WHERE applied) ORDER BY seqno LIMIT 1";
         let what = "check the configuration files";
         let rows = self.connections.rows(what, ERROR, &[]).await?;
         Ok(values::texts(what, &rows)?.pop())
@@ -238,7 +239,8 @@ impl Session {
 
     /// The `archive_command` in force; empty if `archive_library` replaces it.
     pub async fn archive_command(&self) -> Result<String, PostgresError> {
-        const COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') WHERE coalesce(pg_catalog.current_setting('archive_library', true), '') = ''";
+        const COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') \
+            WHERE coalesce(pg_catalog.current_setting('archive_library', true), '') = ''";
         let what = "read archive_command";
         let rows = self.connections.rows(what, COMMAND, &[]).await?;
         Ok(values::texts(what, &rows)?.pop().unwrap_or_default())

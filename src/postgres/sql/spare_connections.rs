@@ -78,7 +78,7 @@ impl Connections {
         let recent = self.with_spares(|spares| {
             let refused = spares.refused.as_ref();
             let recent = refused.is_some_and(|(_, at)| now.since(*at) < REFUSED_MS);
-            recent.then(|| spare(spares)).flatten()
+            if recent { spare(spares) } else { None }
         });
         if let Some(live) = recent {
             return Ok(live);

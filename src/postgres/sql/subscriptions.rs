@@ -12,7 +12,8 @@ use std::fmt;
 use tokio_postgres::Row;
 
 /// The catalog stores the value as it was written. Those that stay locked must not keep the others from being altered.
-const ASYNCHRONOUS: &str = "SELECT s.oid, textsend(subname), textsend(datname) FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
+const ASYNCHRONOUS: &str = "SELECT s.oid, textsend(subname), textsend(datname) FROM pg_subscription s \
+    JOIN pg_database d ON d.oid = subdbid \
     WHERE lower(subsynccommit COLLATE \"C\") IN ('off', 'false', 'no', '0') AND subname::text <> $1 ORDER BY random() LIMIT 100";
 /// A worker that fails at once is started again every few seconds, so a new one does not count. A table has an origin until its initial
 /// copy is complete, and needs no worker while it waits for the subscription to reach its position.
@@ -84,7 +85,8 @@ impl Session {
     pub async fn make_synchronous(&self, subscription: &Subscription) -> Result<(), PostgresError> {
         // As a replica, the session fires no event triggers.
         let sql = format!(
-            "{SERVER_TIMEOUT}; SET LOCAL lock_timeout = '100ms'; SET LOCAL synchronous_commit = local; SET LOCAL session_replication_role = replica; \
+            "{SERVER_TIMEOUT}; SET LOCAL lock_timeout = '100ms'; SET LOCAL synchronous_commit = local; \
+             SET LOCAL session_replication_role = replica; \
              DO $$ DECLARE target name; BEGIN FOR target IN SELECT subname FROM pg_subscription WHERE oid = {} LOOP \
              EXECUTE format('ALTER SUBSCRIPTION %I SET (synchronous_commit = on)', target); END LOOP; END $$",
             subscription.oid

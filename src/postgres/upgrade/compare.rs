@@ -16,7 +16,8 @@ use std::time::Duration;
 const TABLES: &str = "SELECT format('%I.%I', schemaname, tablename) FROM pg_publication_tables \
      WHERE pubname = 'matriarch_upgrade' AND schemaname NOT IN ('information_schema', 'matriarch_upgrade') ORDER BY 1";
 /// Both servers read values the same way. The backend takes part in a parallel scan, so that its progress is visible.
-const SETTINGS: &str = "SET array_nulls = on; SET xmloption = content; SET max_parallel_workers_per_gather = 2; SET parallel_leader_participation = on";
+const SETTINGS: &str = "SET array_nulls = on; SET xmloption = content; SET max_parallel_workers_per_gather = 2; \
+    SET parallel_leader_participation = on";
 /// Longest time for which the writers of a table wait for the target instance.
 const HELD: Duration = Duration::from_secs(1);
 /// Time that the target instance gets to catch up before that.

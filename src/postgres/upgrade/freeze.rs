@@ -1,9 +1,9 @@
 //! What an upgrade keeps in every database: event triggers that refuse schema changes, publications, replica identities for tables
 //! without a key, and a table for heartbeats.
 //!
-//! The triggers and their function are members of the built-in extension plpgsql, which pg_dump does not dump. So a dump restores a database
-//! that is not frozen, and pg_upgrade leaves them out: they are created on the target instance again. A publication cannot be a member.
-//! It lists its tables, because one for all tables would make UPDATE fail on new keyless tables of a restored dump.
+//! The triggers and their function are members of the built-in extension plpgsql, which pg_dump does not dump. So a dump restores a
+//! database that is not frozen, and pg_upgrade leaves them out: they are created on the target instance again. A publication cannot be a
+//! member. It lists its tables, because one for all tables would make UPDATE fail on new keyless tables of a restored dump.
 
 use super::{Contents, Database, LONG, NAME, QUIET, SHORT, schema};
 use crate::sql::session::{refused, with_timeout};
@@ -56,8 +56,8 @@ impl Freeze {
         waits: &(dyn Fn(&str) + Sync),
     ) -> Result<(), PostgresError> {
         let record = format!(
-            "DO $d$ BEGIN EXECUTE format('COMMENT ON FUNCTION {NAME}.refuse IS %L', (SELECT coalesce(jsonb_object_agg(oid, relreplident), '{{}}') \
-             FROM ({TABLES}) t WHERE {UNIDENTIFIED}) || {IDENTITIES}); END $d$"
+            "DO $d$ BEGIN EXECUTE format('COMMENT ON FUNCTION {NAME}.refuse IS %L', (SELECT coalesce(jsonb_object_agg(oid, relreplident), \
+             '{{}}') FROM ({TABLES}) t WHERE {UNIDENTIFIED}) || {IDENTITIES}); END $d$"
         );
         let identify = format!(
             "SELECT name, format('ALTER TABLE %s REPLICA IDENTITY %s', name, CASE WHEN has_key THEN 'DEFAULT' ELSE 'FULL' END) \
@@ -126,8 +126,8 @@ impl Freeze {
              {NAME}_ddl, {NAME}_drop"
         );
         let restore = format!(
-            "SELECT c.oid::regclass, format('ALTER TABLE %s REPLICA IDENTITY %s', c.oid::regclass, CASE was WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END) \
-             FROM jsonb_each_text({IDENTITIES}) AS i (id, was) JOIN pg_class c ON c.oid = id::oid \
+            "SELECT c.oid::regclass, format('ALTER TABLE %s REPLICA IDENTITY %s', c.oid::regclass, CASE was WHEN 'd' \
+             THEN 'DEFAULT' ELSE 'NOTHING' END) FROM jsonb_each_text({IDENTITIES}) AS i (id, was) JOIN pg_class c ON c.oid = id::oid \
              WHERE relreplident <> 'i' AND relreplident::text <> replace(was, 'i', 'n')"
         );
         let databases = self.contents().databases().await?;
@@ -144,7 +144,8 @@ impl Freeze {
             .first()
         {
             return Err(PostgresError::Misconfigured(format!(
-                "the schema of database {name} is still frozen, because it accepts no connections. Hint: run ALTER DATABASE ... ALLOW_CONNECTIONS true"
+                "the schema of database {name} is still frozen, because it accepts no connections. \
+                 Hint: run ALTER DATABASE ... ALLOW_CONNECTIONS true"
             )));
         }
         failure.map_or(Ok(()), Err)?;

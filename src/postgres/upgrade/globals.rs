@@ -5,8 +5,8 @@ use crate::PostgresError;
 use crate::sql::session::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Every role, membership, setting and comment: a name, and the statements that create it, give it its present form, and remove it. Whatever a
-/// client could have chosen is quoted. `OPTIONS` is what a membership has from version 16 on.
+/// Every role, membership, setting and comment: a name, and the statements that create it, give it its present form, and remove it.
+/// Whatever a client could have chosen is quoted. `OPTIONS` is what a membership has from version 16 on.
 ///
 /// The privileges on an object are replaced as a whole: `REVOKE` removes only what the current role has granted, and what depends on that.
 /// They are granted by their original grantors, in the order of the ACL, so a grant option precedes its use. The rows without

@@ -63,7 +63,8 @@ impl Contents {
 
 impl UpgradeData {
     /// Makes this data directory, which is `place`, a twin of a server that was shut down: `tables` are linked, the rest is copied. With
-    /// `decoded` it also gets the replication slots and the WAL from there on, from which pg_upgrade sees whether their consumers lack anything.
+    /// `decoded` it also gets the replication slots and the WAL from there on, from which pg_upgrade sees whether their consumers lack
+    /// anything.
     pub fn link_from(
         &self,
         place: &SideDir,
@@ -86,7 +87,7 @@ impl UpgradeData {
             let path = path.to_string_lossy();
             match path.split_once('/') {
                 None if meta.is_dir() => {
-                    path == "base" || path == "global" || path.starts_with("pg_") && path != "pg_log"
+                    path == "base" || path == "global" || (path.starts_with("pg_") && path != "pg_log")
                 }
                 None => path == "PG_VERSION",
                 Some(("pg_wal", name)) => {
@@ -273,12 +274,14 @@ impl Assembly {
         let control = first.data().control()?;
         let is_same = self.checkpoint() == Some((control.timeline, control.checkpoint));
         as_owner("create hard links to the relation files", &self.dir, || {
-            let manifest = self.manifest.filter(|_| is_same);
-            let tables = manifest
-                .ok_or_else(|| {
-                    io::Error::other("this standby has not replayed the primary's last checkpoint")
-                })?
-                .tables;
+            let tables = match self.manifest {
+                Some(manifest) if is_same => manifest.tables,
+                _ => {
+                    return Err(io::Error::other(
+                        "this standby has not replayed the primary's last checkpoint",
+                    ));
+                }
+            };
             let mut missing: HashSet<&PathBuf> = tables.keys().collect();
             for (path, _) in walk(first, &holds_tables)? {
                 let Some(((table, new), part)) =
@@ -364,9 +367,8 @@ fn walk(server: &Postgres, takes: &dyn Fn(&Path, &Metadata) -> bool) -> io::Resu
             let path = dir.join(&name);
             let name = name.to_string_lossy();
             // A tablespace directory may hold other versions and anything else.
-            if name.starts_with("pgsql_tmp")
-                || dir.parent() == Some(Path::new(SPACES)) && !name.starts_with(&version)
-            {
+            let is_of_other_version = dir.parent() == Some(Path::new(SPACES)) && !name.starts_with(&version);
+            if name.starts_with("pgsql_tmp") || is_of_other_version {
                 continue;
             }
             let meta = match fs::metadata(root.join(&path)) {

@@ -79,7 +79,7 @@ fn unquoted(text: &str) -> String {
     // A doubled quote leaves an empty part.
     let is_doubled = |at: usize| (1..parts.len() - 1).contains(&at) && parts.get(at) == Some(&"");
     let part = |(at, part): (usize, &&str)| {
-        if at % 2 == 0 || is_plain(part) && !is_doubled(at - 1) && !is_doubled(at + 1) {
+        if at % 2 == 0 || (is_plain(part) && !is_doubled(at - 1) && !is_doubled(at + 1)) {
             (*part).to_owned()
         } else {
             format!("\"{part}\"")

@@ -59,7 +59,8 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Consent("built-in-privileges"),
         in_place: true,
-        query: "SELECT format('%s in %s', member::regrole, roleid::regrole) FROM (SELECT * FROM pg_auth_members WHERE member < 16384 AND member <> 10 \
+        query: "SELECT format('%s in %s', member::regrole, roleid::regrole) FROM (SELECT * FROM pg_auth_members WHERE member < 16384 \
+            AND member <> 10 \
             AND roleid < 16384) a FULL JOIN (SELECT 'pg_monitor'::regrole::oid, unnest('{pg_read_all_settings, pg_read_all_stats, \
             pg_stat_scan_tables}'::regrole[])::oid) d (member, roleid) USING (member, roleid) WHERE a.member IS NULL OR d.member IS NULL",
         sentence: "memberships between predefined roles were granted or revoked ({}). Hint: after an in-place upgrade, repeat that",
@@ -67,14 +68,16 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Consent(Obstacles::FOLLOWERS),
         in_place: true,
-        query: "SELECT regexp_replace(left(application_name, -6), '(.)@[^@]*$', E'\\\\1') FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
+        query: "SELECT regexp_replace(left(application_name, -6), '(.)@[^@]*$', E'\\\\1') FROM pg_stat_replication \
+            WHERE application_name LIKE '% (far)'",
         sentence: "a standby cluster (leader {}) streams from this server, and receives no WAL after the cutover. Hint: install the new \
             version on its nodes, and after the cutover run `matriarch reinit CLUSTER LEADER` there (docs/reference/upgrades.md)",
     },
     Check {
         weight: Severity::Note,
         in_place: true,
-        query: "SELECT current_setting(name) FROM pg_catalog.pg_show_all_settings() WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
+        query: "SELECT current_setting(name) FROM pg_catalog.pg_show_all_settings() WHERE name = 'recovery_min_apply_delay' \
+            AND setting <> '0'",
         sentence: "recovery_min_apply_delay is {}; the upgrade brings this delayed standby up to date, and an in-place \
          upgrade reinitializes it",
     },
@@ -96,7 +99,8 @@ const OF_SERVER: [Check; 15] = [
         in_place: false,
         query: "SELECT format('%s to %s', name, used + needed) FROM (SELECT count(*) FROM pg_database WHERE datallowconn) d (needed), \
             (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical')), \
-            ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) s (name, used) WHERE current_setting(name)::int < used + needed",
+            ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) s (name, used) \
+            WHERE current_setting(name)::int < used + needed",
         sentence: "each database needs its own replication slot and WAL sender. Hint: raise {}",
     },
     Check {
@@ -112,7 +116,8 @@ const OF_SERVER: [Check; 15] = [
         weight: Severity::Stop,
         in_place: false,
         query: "SELECT DISTINCT format('%s for database %I', value, datname) FROM pg_database d \
-            JOIN pg_db_role_setting ON setrole IN (0, 10) AND setdatabase IN (0, d.oid), unnest(setconfig) AS item, split_part(item, '=', 2) AS value \
+            JOIN pg_db_role_setting ON setrole IN (0, 10) AND setdatabase IN (0, d.oid), unnest(setconfig) AS item, split_part(item, '=', \
+            2) AS value \
             WHERE item ~* '^client_encoding=' AND datallowconn AND encoding <> 0 AND pg_char_to_encoding(value) NOT IN (0, encoding)",
         sentence: "client_encoding is set to {}, which would make logical replication convert text incorrectly. Hint: reset it for the \
             database and the superuser, and set it for the applications' roles instead; or use --in-place",
@@ -161,8 +166,10 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Note,
         in_place: true,
-        query: "SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'archive_mode' AND setting <> 'off' AND current_setting('archive_command') <> '/bin/true'",
-        sentence: "archive_mode is {}: an earlier backup cannot be recovered past a cutover or rollback. Hint: unless the node files have a backup section, take \
+        query: "SELECT setting FROM pg_catalog.pg_show_all_settings() WHERE name = 'archive_mode' AND setting <> 'off' \
+            AND current_setting('archive_command') <> '/bin/true'",
+        sentence: "archive_mode is {}: an earlier backup cannot be recovered past a cutover or rollback. \
+            Hint: unless the node files have a backup section, take \
             a base backup immediately after each",
     },
 ];
@@ -174,7 +181,8 @@ const OF_DATABASE: [Check; 21] = [
         weight: Severity::Consent("superuser-functions"),
         in_place: false,
         query: concat!(
-            "WITH written AS (SELECT oid, relowner FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'm') AND relpersistence = 'p' \
+            "WITH written AS (SELECT oid, relowner FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'm') \
+             AND relpersistence = 'p' \
              AND (relkind = 'm' OR relowner IN (SELECT oid FROM pg_roles WHERE rolsuper) OR oid IN (SELECT oid FROM (",
             include_str!("tables.sql"),
             ") t WHERE is_copied) OR current_setting('server_version_num')::int < 160000 OR ",
@@ -219,7 +227,8 @@ const OF_DATABASE: [Check; 21] = [
         in_place: true,
         query: "SELECT pg_describe_object(class, id, 0) FROM (SELECT tableoid, oid FROM pg_proc WHERE pronamespace = 11 \
             UNION ALL SELECT tableoid, oid FROM pg_operator WHERE oprnamespace = 11 \
-            UNION ALL SELECT tableoid, oid FROM pg_class WHERE relnamespace IN (SELECT oid FROM pg_namespace WHERE nspname = 'information_schema' AND oid < 16384)) o (class, id) WHERE id >= 16384 \
+            UNION ALL SELECT tableoid, oid FROM pg_class WHERE relnamespace IN (SELECT oid FROM pg_namespace \
+            WHERE nspname = 'information_schema' AND oid < 16384)) o (class, id) WHERE id >= 16384 \
             AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND deptype IN ('e', 'i')) \
             UNION SELECT 'text search configuration ' || mapcfg::regconfig FROM pg_ts_config_map WHERE mapcfg < 16384 AND mapdict >= 16384",
         sentence: "additions to system schemas, which pg_upgrade discards ({}). Hint: create them in another schema instead",
@@ -227,10 +236,12 @@ const OF_DATABASE: [Check; 21] = [
     Check {
         weight: Severity::Consent("built-in-privileges"),
         in_place: true,
-        query: "SELECT nspname::text FROM pg_namespace WHERE nspname = 'information_schema' AND NOT has_schema_privilege('public', oid, 'USAGE') \
+        query: "SELECT nspname::text FROM pg_namespace WHERE nspname = 'information_schema' \
+            AND NOT has_schema_privilege('public', oid, 'USAGE') \
             UNION SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('information_schema') \
             AND relacl IS NOT NULL AND NOT has_table_privilege('public', oid, 'SELECT')",
-        sentence: "revoked privileges on {}, which the new version grants to all roles again. Hint: repeat the REVOKE after `matriarch upgrade finish`",
+        sentence: "revoked privileges on {}, which the new version grants to all roles again. \
+            Hint: repeat the REVOKE after `matriarch upgrade finish`",
     },
     Check {
         weight: Severity::Stop,
@@ -284,7 +295,8 @@ const OF_DATABASE: [Check; 21] = [
         weight: Severity::Block,
         in_place: false,
         query: concat!(
-            "SELECT name FROM (SELECT name, pg_table_size(oid) AS size, sum(pg_table_size(oid)) OVER (ORDER BY pg_table_size(oid), oid) AS total FROM (",
+            "SELECT name FROM (SELECT name, pg_table_size(oid) AS size, sum(pg_table_size(oid)) OVER (ORDER BY pg_table_size(oid), \
+             oid) AS total FROM (",
             include_str!("tables.sql"),
             ") t WHERE is_copied) sized WHERE total > 16 * 2^20"
         ),
@@ -325,7 +337,8 @@ const OF_DATABASE: [Check; 21] = [
         weight: Severity::Consent("unlogged-rows"),
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'p')",
-        sentence: "unlogged tables, which a cutover or rollback empties: {}. Hint: to keep their rows, run ALTER TABLE ... SET LOGGED first",
+        sentence: "unlogged tables, which a cutover or rollback empties: {}. \
+            Hint: to keep their rows, run ALTER TABLE ... SET LOGGED first",
     },
     Check {
         weight: Severity::Note,

@@ -123,7 +123,10 @@ impl OperatorFiles {
             )
         };
         let hba = self.0.setup().config_dir.join("pg_hba.conf");
-        let rules = files::read(&hba)?.filter(|_| major >= 14).unwrap_or_default();
+        let rules = match files::read(&hba)? {
+            Some(rules) if major >= 14 => rules,
+            _ => String::new(),
+        };
         let mut words = rules
             .lines()
             .filter_map(|line| line.split('#').next())

@@ -30,7 +30,8 @@ impl PrivateServer {
 
     /// Creates its logical replication slots again, at the present end of its WAL.
     async fn renew_slots(&self) -> Result<(), PostgresError> {
-        const SQL: &str = "SELECT textsend(database), format('SELECT pg_drop_replication_slot(%L); SELECT pg_create_logical_replication_slot(%1$L, %L, \
+        const SQL: &str = "SELECT textsend(database), format('SELECT pg_drop_replication_slot(%L); \
+            SELECT pg_create_logical_replication_slot(%1$L, %L, \
              false, %L, %L)', slot_name, plugin, two_phase, failover) FROM pg_replication_slots WHERE slot_type = 'logical'";
         let what = "carry over the logical replication slots";
         let rows = self.connect("template1").await?.query(SQL, &[]).await;

@@ -332,7 +332,8 @@ impl Replication {
     /// Ends every session but our own.
     pub async fn end_clients(&self) -> Result<u64, PostgresError> {
         let sql = format!(
-            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE backend_type IN ('client backend', 'autovacuum worker') AND NOT {IS_OURS}"
+            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE backend_type IN ('client backend', 'autovacuum worker') \
+             AND NOT {IS_OURS}"
         );
         let rows = self.rows(None, "terminate client sessions", &sql).await?;
         Ok(rows
@@ -394,8 +395,8 @@ impl Replication {
                 .value(POSITION, "SELECT pg_current_wal_flush_lsn()::text", &[])
                 .await?;
             let sql = format!(
-                "SELECT count(DISTINCT application_name) >= {count} FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
-                 AND application_name = ANY (ARRAY[{names}]::text[])"
+                "SELECT count(DISTINCT application_name) >= {count} FROM pg_stat_replication WHERE state = 'streaming' \
+                 AND flush_lsn >= '{end}' AND application_name = ANY (ARRAY[{names}]::text[])"
             );
             while !live
                 .value::<bool>("read the WAL positions of the standbys", &sql, &[])
@@ -577,9 +578,9 @@ impl SkippedChange {
     pub fn parse(message: &str) -> Option<Self> {
         let line = TargetLine::parse(message).filter(|line| line.is_of_worker)?;
         let message = line.text;
+        let lacks_row = message.ends_with("_missing") || message.ends_with("_deleted");
         let is_skip = message.starts_with("logical replication did not find row")
-            || message.starts_with("conflict detected")
-                && (message.ends_with("_missing") || message.ends_with("_deleted"));
+            || (message.starts_with("conflict detected") && lacks_row);
         if !is_skip {
             return None;
         }

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// What is neither upgraded nor the same on two servers, for use in the filters of [`CATALOGS`].
-const IGNORED: &str = "WITH ignored_schemas AS (SELECT oid FROM pg_namespace WHERE nspname ~ '^(pg_|information_schema$|matriarch_upgrade$)'), \
+const IGNORED: &str = "WITH ignored_schemas AS (SELECT oid FROM pg_namespace \
+    WHERE nspname ~ '^(pg_|information_schema$|matriarch_upgrade$)'), \
      ignored_tables AS (SELECT oid FROM pg_class WHERE relnamespace IN (TABLE ignored_schemas))";
 /// The catalogs besides pg_class: name, column of the owner, privileges, and the rows that pg_upgrade preserves one by one.
 const CATALOGS: [(&str, &str, &str, &str); 26] = [
@@ -179,16 +180,18 @@ fn objects() -> String {
     for (catalog, owner, privileges, filter) in CATALOGS {
         let _ = write!(
             all,
-            " UNION ALL SELECT tableoid, oid, {owner}, {privileges}, '', (to_jsonb(x) - ARRAY['{owner}', 'conindid', 'extowner', 'defaclacl', \
+            " UNION ALL SELECT tableoid, oid, {owner}, {privileges}, '', (to_jsonb(x) - ARRAY['{owner}', 'conindid', 'extowner', \
+             'defaclacl', \
              'fdwacl', 'srvacl', 'lanacl', 'nspacl', 'proacl', 'spcacl', 'typacl'])::text FROM {catalog} x WHERE {IS_USERS} AND {filter}"
         );
     }
     // Array types and the like belong to another object, and newer versions have more of them. MAINTAIN exists from version 17 on.
     format!(
-        "{IGNORED} SELECT named.type, named.identity, owner::regrole, (SELECT string_agg(DISTINCT concat(grantee::regrole, ' ', privilege_type, ' ', \
-           is_grantable), ',') FROM aclexplode(nullif(acl, '{{}}')) WHERE privilege_type <> 'MAINTAIN'), columns, \
-           encode(substr(sha256(convert_to(concat(definition, (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = id), \
-           (SELECT string_agg(description, ',' ORDER BY objsubid) FROM pg_description WHERE (classoid, objoid) = (class, id))), 'SQL_ASCII')), 1, 9), 'base64') AS hash \
+        "{IGNORED} SELECT named.type, named.identity, owner::regrole, (SELECT string_agg(DISTINCT concat(grantee::regrole, ' ', \
+         privilege_type, ' ', is_grantable), ',') FROM aclexplode(nullif(acl, '{{}}')) WHERE privilege_type <> 'MAINTAIN'), columns, \
+           encode(substr(sha256(convert_to(concat(definition, (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum \
+           WHERE enumtypid = id), (SELECT string_agg(description, ',' ORDER BY objsubid) FROM pg_description \
+           WHERE (classoid, objoid) = (class, id))), 'SQL_ASCII')), 1, 9), 'base64') AS hash \
          FROM ({all}) AS objects (class, id, owner, acl, columns, definition), pg_identify_object(class, id, 0) AS named \
          WHERE class NOT IN ('pg_type'::regclass, 'pg_proc'::regclass, 'pg_cast'::regclass) \
            OR NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (class, id, 'i'))"
@@ -450,11 +453,11 @@ impl Contents {
     ) -> Result<(), PostgresError> {
         let mut found = ours.differences(theirs, majors);
         for (one, another) in ours.pairs(theirs) {
+            if one.database == "template1" {
+                continue;
+            }
             let mut differences = Vec::new();
-            for (server, schema, major) in [(self, one, majors.0), (other, another, majors.1)]
-                .into_iter()
-                .filter(|_| one.database != "template1")
-            {
+            for (server, schema, major) in [(self, one, majors.0), (other, another, majors.1)] {
                 let sql = format!(
                     "SELECT obj_description(oid, 'pg_event_trigger') FROM pg_event_trigger WHERE evtname = '{NAME}_ddl'"
                 );

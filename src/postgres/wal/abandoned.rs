@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 const HEADERS: u64 = 64;
 
 impl Wal {
-    /// Makes the WAL of a stopped server end at `fork`, the end of its last complete record, if an incomplete one continues from there to the
-    /// end of the segment.
+    /// Makes the WAL of a stopped server end at `fork`, the end of its last complete record, if an incomplete one continues from there to
+    /// the end of the segment.
     pub async fn erase_abandoned_record(&self, fork: WalEnd) -> Result<(), PostgresError> {
         let segment = self.postgres.control().await?.segment;
         let at = fork.lsn.0;

@@ -36,10 +36,12 @@ impl Wal {
             .postgres
             .blocking(|postgres| pending_files(postgres, true))
             .await?
-            .filter(|_| control.state == "shut down")
         else {
             return Ok(());
         };
+        if control.state != "shut down" {
+            return Ok(());
+        }
         if !pending.is_empty() {
             self.try_archive_remaining(None).await?;
         }
@@ -107,7 +109,7 @@ fn pending_files(
     let ready = status.iter().filter_map(|name| name.strip_suffix(READY));
     let names: Vec<String> = ready.map(str::to_owned).collect();
     let value = |name| postgres.conf().value_in(postgres.data_dir(), name);
-    if names.is_empty() && !even_if_none
+    if (names.is_empty() && !even_if_none)
         || status.iter().any(|name| name == HOLD)
         || value("archive_mode")? == "off"
     {

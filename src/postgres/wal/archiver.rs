@@ -133,7 +133,9 @@ impl Archiver {
         let from = text("slot")?.and_then(|lsn| lsn.parse().ok());
         self.is_on = row.try_get("is_on").map_err(refused(what))?;
         if !self.is_on || row.try_get("discards").map_err(refused(what))? {
-            self.connection.take_if(|_| !self.is_on);
+            if !self.is_on {
+                self.connection = None;
+            }
             if from.is_some() {
                 self.session.slots().drop_permanent(&[SLOT.to_owned()]).await?;
             }

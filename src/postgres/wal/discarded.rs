@@ -240,8 +240,8 @@ impl Store {
             limit.saturating_sub(used)
         };
         let fit = (room / size.max(1)).min(wanted as u64);
-        for copy in copies.iter().filter(|_| fit > 0) {
-            if used + fit * size > limit {
+        for copy in &copies {
+            if fit > 0 && used + fit * size > limit {
                 used = used.saturating_sub(copy.bytes());
                 copy.remove("the space is needed to save more recently discarded WAL");
             }
@@ -252,7 +252,9 @@ impl Store {
     fn copy_file(&self, from: &Path, to: &Path) -> io::Result<()> {
         let as_owner = files::as_owner();
         let mut source = File::open(from)?;
-        let _as_owner = as_owner.filter(|_| self.is_owners);
+        if !self.is_owners {
+            drop(as_owner);
+        }
         let mut target = File::create(to)?;
         io::copy(&mut source, &mut target)?;
         target.sync_all()

@@ -35,7 +35,10 @@ impl Wal {
             let path = self.dir().join(name);
             // Every segment has the same length. A file that has been removed meanwhile has length 0 and is skipped.
             let size = path.metadata().map_or(0, |meta| meta.len());
-            let Some((timeline, start)) = segment_of(name, size).filter(|_| size.is_power_of_two()) else {
+            if !size.is_power_of_two() {
+                continue;
+            }
+            let Some((timeline, start)) = segment_of(name, size) else {
                 continue;
             };
             let ancestors: &Vec<_> = match histories.entry(timeline) {
@@ -130,7 +133,7 @@ fn is_incomplete(child: &Path, parent: &Path, fork: u64) -> io::Result<bool> {
         parent.read_exact(theirs)?;
         for (ours, theirs) in ours.iter().zip(theirs) {
             // All bytes after the first difference, and all after the fork, must be zero.
-            differs = differs || ours != theirs && at < fork;
+            differs = differs || (ours != theirs && at < fork);
             if *ours != 0 && (differs || at >= fork) {
                 return Ok(false);
             }

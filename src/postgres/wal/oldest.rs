@@ -38,7 +38,10 @@ impl Postgres {
 
 /// The position at which a segment file begins; `None` for other files, and for a segment that is still being created.
 fn segment_start(name: &str, size: u64) -> Option<Lsn> {
-    let (_, start) = segment_of(name, size).filter(|_| size.is_power_of_two())?;
+    if !size.is_power_of_two() {
+        return None;
+    }
+    let (_, start) = segment_of(name, size)?;
     Some(Lsn(start))
 }
 

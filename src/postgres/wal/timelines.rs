@@ -127,7 +127,7 @@ impl Wal {
             .map(Timeline)
             .filter(|target| control.timeline.max(control.recovery_timeline) < *target);
         let is_standby = files::try_exists(&self.postgres.data_dir().join("standby.signal"))?;
-        Ok(target.filter(|_| !is_standby))
+        Ok(if is_standby { None } else { target })
     }
 
     /// Removes the files of an [unreached timeline](Self::unreached_timeline), which a standby would otherwise try to follow.

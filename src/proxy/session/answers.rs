@@ -68,8 +68,10 @@ impl AnswerReader {
 
     /// The kind of the message that begins here, if one does.
     pub(super) fn upcoming(&self, bytes: &[u8], progress: &Progress) -> Option<u8> {
-        let kind = bytes.get(progress.at).filter(|_| self.at_boundary());
-        kind.copied()
+        if !self.at_boundary() {
+            return None;
+        }
+        bytes.get(progress.at).copied()
     }
 
     /// Expects the description of the statement with this Parse message.
@@ -103,7 +105,9 @@ impl AnswerReader {
             match &piece {
                 Some(Piece::Head { kind, length }) => {
                     self.wanted = !self.is_for_proxy && is_read(*kind)? && *length <= LONGEST;
-                    if let Some(described) = self.described.as_mut().filter(|_| self.is_for_proxy) {
+                    if self.is_for_proxy
+                        && let Some(described) = &mut self.described
+                    {
                         described.1.begin(*kind);
                     }
                 }
@@ -132,7 +136,9 @@ impl AnswerReader {
 
     /// Processes part of a body. Returns whether it is a whole one, which is read where it is.
     fn take(&mut self, part: &mut [u8]) -> bool {
-        if let Some(described) = self.described.as_mut().filter(|_| self.is_for_proxy) {
+        if self.is_for_proxy
+            && let Some(described) = &mut self.described
+        {
             described.1.take(part);
         } else if self.wanted && self.framer.kind() == Some(b'K') {
             let from = self.body.len();

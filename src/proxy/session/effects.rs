@@ -82,7 +82,7 @@ impl Effects {
     /// [`Fixed::Implicit`] if they can.
     pub fn allow(&self, session: &SessionState) -> Result<(), Fixed> {
         let is_complete = self.obstacles.is_empty() && self.names.is_subset(&session.custom);
-        is_complete.then_some(()).ok_or(Fixed::Implicit)
+        if is_complete { Ok(()) } else { Err(Fixed::Implicit) }
     }
 
     fn read(&mut self, tokens: &[Item]) -> Residue {

@@ -336,7 +336,8 @@ impl Login {
             }
             3 | 5 if self.untrusted => {
                 return Err(LoginError::Secret(
-                    "a cleartext or MD5 password over an unverified connection (use SCRAM, or set proxy.sslmode to verify-ca or verify-full)",
+                    "a cleartext or MD5 password over an unverified connection (use SCRAM, \
+                     or set proxy.sslmode to verify-ca or verify-full)",
                 ));
             }
             3 => {

@@ -274,9 +274,19 @@ impl Reader {
 
 /// Whether this function leaves state that cannot be read back, or runs SQL that it is given as text.
 pub(super) fn hides_state(name: &[u8]) -> bool {
-    matches!(name, b"setseed" | b"isn_weak" | b"ts_stat" | b"ts_rewrite" | b"pg_backup_start" | b"pg_start_backup" | b"pg_replication_origin_session_setup")
-        // The slot may be temporary.
-        || name.starts_with(b"pg_") && name.ends_with(b"ical_replication_slot")
+    const FUNCTIONS: [&[u8]; 7] = [
+        b"setseed",
+        b"isn_weak",
+        b"ts_stat",
+        b"ts_rewrite",
+        b"pg_backup_start",
+        b"pg_start_backup",
+        b"pg_replication_origin_session_setup",
+    ];
+    // The slot may be temporary.
+    let creates_slot = name.starts_with(b"pg_") && name.ends_with(b"ical_replication_slot");
+    FUNCTIONS.contains(&name)
+        || creates_slot
         || name.starts_with(b"dblink")
         || name.starts_with(b"query_to_xml")
 }

@@ -176,7 +176,7 @@ impl SessionTracker {
                 };
                 let question = name.map(describe);
                 let is_followed = self.queue.ask(asked);
-                return question.filter(|_| is_followed);
+                return if is_followed { question } else { None };
             }
             b'C' => {
                 self.queue.ask(asked.unwrap_or(Request::Close(None)));
@@ -249,7 +249,7 @@ impl SessionTracker {
                     self.queue.lose();
                 }
                 let strings = self.server.parameters.get(STRINGS);
-                if strings.is_some_and(|value| value != b"on") || is_recoded && !self.server.is_ascii() {
+                if strings.is_some_and(|value| value != b"on") || (is_recoded && !self.server.is_ascii()) {
                     self.server.marks.add(Fixed::Unreadable);
                 }
             }
@@ -360,11 +360,10 @@ impl SessionTracker {
 
     /// Whether a request whose answer has not been delivered can have committed a transaction.
     pub fn may_have_committed(&self) -> bool {
-        let requests = self
-            .requests
-            .as_ref()
-            .filter(|_| is_readable(&self.server.parameters));
-        requests.is_none_or(|requests| requests.commits.may_have_committed())
+        match &self.requests {
+            Some(requests) if is_readable(&self.server.parameters) => requests.commits.may_have_committed(),
+            _ => true,
+        }
     }
 
     /// Whether the client would know, if the server closed now, that the session is over and how its last request ended.
@@ -421,16 +420,17 @@ impl SessionTracker {
     #[must_use]
     pub fn landed(&mut self, server: BackendState) -> Vec<u8> {
         let mut news = Vec::new();
-        let differs = server.parameters != self.server.parameters;
-        for (name, value) in server.parameters.iter().take_while(|_| differs) {
-            // A parameter that the client does not know stays unknown to it.
-            if self
-                .server
-                .parameters
-                .get(name)
-                .is_some_and(|known| known != value)
-            {
-                push_message(&mut news, b'S', &[name, &[0], value, &[0]]);
+        if server.parameters != self.server.parameters {
+            for (name, value) in server.parameters.iter() {
+                // A parameter that the client does not know stays unknown to it.
+                if self
+                    .server
+                    .parameters
+                    .get(name)
+                    .is_some_and(|known| known != value)
+                {
+                    push_message(&mut news, b'S', &[name, &[0], value, &[0]]);
+                }
             }
         }
         self.server = server;

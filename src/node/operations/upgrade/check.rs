@@ -211,12 +211,14 @@ pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Res
             copied + (IN_PLACE_MS + found.upgrade_ms) * BYTES_PER_MS,
             in_place,
         ));
-        for (_, place) in tablespaces(dir).iter().filter(|_| !in_place) {
-            found.blocks.extend(lacks_space(
-                Path::new(place),
-                disk::size_of(Path::new(place)).unwrap_or(0),
-                in_place,
-            ));
+        if !in_place {
+            for (_, place) in &tablespaces(dir) {
+                found.blocks.extend(lacks_space(
+                    Path::new(place),
+                    disk::size_of(Path::new(place)).unwrap_or(0),
+                    in_place,
+                ));
+            }
         }
         Ok(found)
     })
