@@ -123,9 +123,9 @@ pub(crate) struct ApiResponse {
     pub(crate) tag: Option<String>,
     /// See [`STALE_HEADER`].
     pub(crate) is_stale: bool,
-    /// How an order has ended; several outcomes share one of Patroni's status codes.
+    /// How a request has ended; several outcomes share one of Patroni's status codes.
     pub(crate) outcome: Option<ResultCode>,
-    /// The procedure that an order has started or changed, and the revision from which on that shows.
+    /// The procedure that a request has started or changed, and the revision from which on that shows.
     pub(crate) procedure: Option<(Revision, Revision)>,
 }
 

@@ -115,8 +115,8 @@ impl Access {
 
     /// The host names to resolve, given the members' hosts.
     pub(super) fn names(&self, members: &[String]) -> BTreeSet<String> {
-        let members = members.iter().filter(|_| self.members);
-        let members = members.filter_map(|host| match Allowed::parse(host) {
+        let members = if self.members { members } else { &[] };
+        let members = members.iter().filter_map(|host| match Allowed::parse(host) {
             Ok(Allowed::Host(name)) => Some(name),
             _ => None,
         });

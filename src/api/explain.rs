@@ -144,11 +144,11 @@ fn event(event: &Event) -> EventEntry {
 fn member_status(view: &View<'_>, name: &MemberName, member: &Member) -> MemberStatus {
     let endpoint = member.info.postgres.as_ref();
     // The leader's verdict on who may be promoted holds only while there is a leader that could promote.
-    let standing = view
-        .facts
-        .standing
-        .as_ref()
-        .filter(|_| view.facts.is_fresh(view.now));
+    let standing = if view.facts.is_fresh(view.now) {
+        view.facts.standing.as_ref()
+    } else {
+        None
+    };
     let verdict = standing.and_then(|s| s.candidates.iter().find(|(candidate, _)| candidate == name));
     let (report, age_ms) = view.report(name).unzip();
     let postgres = report.and_then(|report| report.postgres.as_ref());

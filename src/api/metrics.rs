@@ -65,9 +65,10 @@ fn postgres_metrics(out: &mut MetricsWriter, facts: &Facts, postgres: &PostgresR
     let running = postgres.state == PostgresState::Running;
     let primary = view.runs_as(Role::Primary);
     let replica = view.runs_as(Role::Replica);
-    let lsn_if = |is: bool, lsn: Option<Lsn>| lsn.filter(|_| is).map_or(0, |lsn| lsn.0);
-    let started = seconds(postgres.postmaster_start_time.as_deref().filter(|_| running));
-    let replayed_at = seconds(postgres.replayed_timestamp.as_deref().filter(|_| replica));
+    let lsn_if = |applies: bool, lsn: Option<Lsn>| if applies { lsn.map_or(0, |lsn| lsn.0) } else { 0 };
+    let seconds_if = |applies: bool, time: Option<&str>| seconds(if applies { time } else { None });
+    let started = seconds_if(running, postgres.postmaster_start_time.as_deref());
+    let replayed_at = seconds_if(replica, postgres.replayed_timestamp.as_deref());
     out.flag(
         "patroni_postgres_running",
         "Value is 1 if Postgres is running, 0 otherwise.",
@@ -163,10 +164,10 @@ fn cluster_metrics(out: &mut MetricsWriter, facts: &Facts, postgres: &PostgresRe
     out.gauge(
         "patroni_postgres_timeline",
         "Postgres timeline of this node (if running), 0 otherwise.",
-        postgres
-            .timeline
-            .filter(|_| running)
-            .map_or(0, |timeline| timeline.0),
+        match postgres.timeline {
+            Some(timeline) if running => timeline.0,
+            _ => 0,
+        },
     );
     out.gauge(
         "patroni_dcs_last_seen",

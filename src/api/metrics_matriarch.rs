@@ -80,7 +80,11 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         guard_metrics(out, guard);
     }
     if let Some(lag) = facts.report.upstream_lag() {
-        out.gauge("matriarch_upstream_lag_bytes", "Bytes of WAL on the upstream primary that this standby leader has not received; absent while unknown.", lag);
+        out.gauge(
+            "matriarch_upstream_lag_bytes",
+            "Bytes of WAL on the upstream primary that this standby leader has not received; absent while unknown.",
+            lag,
+        );
     }
     if let Some(upgrade) = facts.state.upgrade() {
         out.gauge(
@@ -214,7 +218,9 @@ fn members(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "Number of members with a recent status report.",
         names.filter(|name| view.fresh_report(name).is_some()).count(),
     );
-    if let Some(standing) = facts.standing.as_ref().filter(|_| facts.is_fresh(now)) {
+    if facts.is_fresh(now)
+        && let Some(standing) = &facts.standing
+    {
         let may = standing
             .candidates
             .iter()

@@ -33,7 +33,8 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     );
     out.family(
         "matriarch_proxy_refused_total",
-        "Number of refused connections, by reason: invalid or incomplete handshake, access rules, connection limit, or no server available in time.",
+        "Number of refused connections, by reason: invalid or incomplete handshake, access rules, connection limit, or no server \
+         available in time.",
         "counter",
         "reason",
         [

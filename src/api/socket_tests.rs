@@ -376,7 +376,7 @@ async fn unix_socket_clients_need_no_password() {
     };
     let taken = ask("").await;
     assert!(taken.ends_with("The node is still starting"), "{taken}");
-    // What others are let in for by a web server on this machine is not an order of its root.
+    // What others are let in for by a web server on this machine is not a request of its root.
     assert!(ask("X-Forwarded-For: 192.0.2.1\r\n").await.contains(" 403 "));
     assert!(post(first.addresses()[0], "").await.contains(" 403 "));
     let other_address = ApiOptions {

@@ -31,13 +31,16 @@ fn list(facts: &Facts, extended: bool, format: Format) -> String {
     } else {
         &[]
     };
-    let notes = super::output::member_table::notes(&cluster).filter(|_| format == Format::Pretty);
     let members = Members {
         name: "demo",
         cluster: &cluster,
         witnesses,
     };
-    members.render(ID, extended, format) + &notes.map(|note| note + "\n").collect::<String>()
+    let mut text = members.render(ID, extended, format);
+    if format == Format::Pretty {
+        text.extend(super::output::member_table::notes(&cluster).map(|note| note + "\n"));
+    }
+    text
 }
 
 #[test]

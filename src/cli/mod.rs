@@ -12,8 +12,9 @@
 //! [`Command`] and its arm in `Command::execute`.
 //!
 //! Exit codes: 0 if the command did what was asked; 1 if it failed (`Error: ...` on standard error) or was refused (a
-//! line on standard output); 2 if the arguments are invalid; 3 if the outcome is unknown. Called as `patronictl` (a symbolic link is enough), a
-//! refusal on standard output exits with 0, as its scripts expect. A closed pipe (`| head`) is no error.
+//! line on standard output); 2 if the arguments are invalid; 3 if the outcome is unknown. Called as `patronictl` (a
+//! symbolic link is enough), a refusal on standard output exits with 0, as its scripts expect. A closed pipe (`| head`) is
+//! no error.
 //!
 //! Caveats: prompts that scripts are known to wait for have Patroni's wording, the others are ours. A password is sent
 //! only with requests that change something, and is never shown.

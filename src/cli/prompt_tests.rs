@@ -473,7 +473,8 @@ fn a_node_that_has_not_applied_a_cutover_does_not_report_its_failure() {
     let test_cluster = test_cluster();
     let document = |revision: u64, serving: u32, in_cutover: bool| {
         let upgrade = json!({"serving": serving, "target": 33 - serving, "in_cutover": in_cutover});
-        let status = json!({"id": 5, "kind": "upgrade", "state": "running", "phase": "", "can_undo": false, "description": "", "members": {}, "upgrade": upgrade});
+        let status = json!({"id": 5, "kind": "upgrade", "state": "running", "phase": "",
+            "can_undo": false, "description": "", "members": {}, "upgrade": upgrade});
         json!({"revision": revision, "procedures": [status]})
     };
     reply(&test_cluster, 202, "");

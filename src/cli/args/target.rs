@@ -109,7 +109,8 @@ impl Target {
         console: &mut Console<'_>,
     ) -> Result<ClusterAddress, CliError> {
         let path = Path::new(file_or_urls);
-        if path.exists() || file_or_urls.contains('/') && !file_or_urls.contains("://") {
+        let looks_like_path = file_or_urls.contains('/') && !file_or_urls.contains("://");
+        if path.exists() || looks_like_path {
             // The environment and the local node file describe this cluster.
             let other = Self {
                 config_file: Some(path.to_owned()),

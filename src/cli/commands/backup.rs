@@ -51,7 +51,8 @@ enum Action {
         #[arg(long)]
         member: Option<String>,
     },
-    /// Resume archiving and background workers after `init --from-backup` or `promote-cluster --detach`; no other cluster may write to the same archive
+    /// Resume archiving and background workers after `init --from-backup` or `promote-cluster --detach`; no other cluster may
+    /// write to the same archive
     Resume {
         /// Do not ask for confirmation
         #[arg(long)]
@@ -97,15 +98,18 @@ async fn resume(
         .and_then(|name| name.as_str())
         .ok_or_else(|| CliError::Refused("backups are not suspended".to_owned()))?;
     let question = if name == matriarch_core::cluster::Settings::DETACHED {
-        console.say("This cluster was detached from its upstream cluster. If both write to one archive, a restore of the upstream cluster can return this cluster's data.")?;
+        console.say("This cluster was detached from its upstream cluster. If both write to one archive, a restore of the upstream \
+            cluster can return this cluster's data.")?;
         "Does this cluster have an archive of its own, or has it been rebuilt as a standby cluster?"
     } else {
-        console.say(&format!("Unless you have set another backup.stanza on every node and reloaded, this cluster will archive to {name}, and expire the backups there. Two clusters that write to one stanza damage each other's backups."))?;
+        console.say(&format!("Unless you have set another backup.stanza on every node and reloaded, this cluster will archive to \
+            {name}, and expire the backups there. Two clusters that write to one stanza damage each other's backups."))?;
         "Is the original cluster permanently gone, or does this cluster use another stanza?"
     };
     let starts_workers = config.get("isolated") == Some(&json!(true));
     if starts_workers {
-        console.say("Background workers, such as job schedulers, and the callbacks of the dynamic configuration will run. That takes a rolling restart, with a switchover.")?;
+        console.say("Background workers, such as job schedulers, and the callbacks of the dynamic configuration will run. That \
+            takes a rolling restart, with a switchover.")?;
     }
     if !force && !console.confirm(question)? {
         return Err(CliError::Aborted);

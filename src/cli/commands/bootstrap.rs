@@ -74,9 +74,9 @@ impl Bootstrap {
         .to_json();
         let request = ApiRequest::change(Method::POST, "/bootstrap", Some(&body)).within(REQUEST_TIMEOUT);
         let reply = cluster.send_any(None, &request).await?;
-        let well = matches!(reply.status, 200 | 202);
-        let word = if well { "Success" } else { "Failed" };
+        let succeeded = matches!(reply.status, 200 | 202);
+        let word = if succeeded { "Success" } else { "Failed" };
         console.say(&format!("{word}: {}", reply.text))?;
-        Ok(CommandStatus::from_success(well))
+        Ok(CommandStatus::from_success(succeeded))
     }
 }

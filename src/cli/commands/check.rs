@@ -113,12 +113,8 @@ impl Findings {
             text.push_str("configuration is valid\n");
             return (text, 0);
         }
-        let plural = if self.errors.len() == 1 { "" } else { "s" };
-        let _ = writeln!(
-            text,
-            "configuration is not valid: {} error{plural}",
-            self.errors.len()
-        );
+        let noun = if self.errors.len() == 1 { "error" } else { "errors" };
+        let _ = writeln!(text, "configuration is not valid: {} {noun}", self.errors.len());
         (text, 1)
     }
 }
@@ -272,10 +268,10 @@ fn overridden(
     settings: &Settings,
     postgres: &Postgres,
 ) -> Option<()> {
-    let section = config
-        .postgresql
-        .as_ref()
-        .filter(|_| postgres.data().has_control_file())?;
+    let section = config.postgresql.as_ref()?;
+    if !postgres.data().has_control_file() {
+        return None;
+    }
     let existing = postgres.conf().unmanaged_parameters().ok()??;
     let ours = section.parameters.iter().chain(&settings.postgresql.parameters);
     let differs = |(name, value): &(&String, &String)| existing.get(*name).is_some_and(|old| old != *value);

@@ -92,7 +92,7 @@ fn services(config: &Config) -> Vec<Service> {
         let is_wildcard = host_of(&listen)?
             .parse()
             .is_ok_and(|ip: IpAddr| ip.is_unspecified());
-        let advertised = config.proxy_address().filter(|_| is_wildcard);
+        let advertised = if is_wildcard { config.proxy_address() } else { None };
         service(
             key,
             &listen,
@@ -114,14 +114,12 @@ fn unheard(
     };
     // The other machines resolve this machine's name in another way if it has a loopback address here.
     let mut external = advertised.iter().filter(|ip| !ip.is_loopback()).peekable();
+    let misses_external = external.peek().is_some() && external.all(|ip| local(*ip) && !hears(ip));
+    let is_other_family = |ip: &IpAddr| local(*ip) && listens.iter().all(|it| it.is_ipv4() != ip.is_ipv4());
+    let has_other_family = !advertised.is_empty() && advertised.iter().all(is_other_family);
     if listens.iter().all(IpAddr::is_loopback) {
         Some("has only loopback addresses here")
-    } else if external.peek().is_some() && external.all(|ip| local(*ip) && !hears(ip))
-        || !advertised.is_empty()
-            && advertised
-                .iter()
-                .all(|ip| local(*ip) && listens.iter().all(|it| it.is_ipv4() != ip.is_ipv4()))
-    {
+    } else if misses_external || has_other_family {
         Some("does not include that address")
     } else {
         None
@@ -162,7 +160,10 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
                 "{key}: port {port} is in use; this is expected only if this node or Patroni is already running"
             ));
         }
-        let Some((name, host)) = advertised.filter(|_| has_remote_partner) else {
+        if !has_remote_partner {
+            continue;
+        }
+        let Some((name, host)) = advertised else {
             continue;
         };
         let addresses = resolve(&host);
@@ -195,7 +196,7 @@ pub(super) fn network(findings: &mut Findings, config: &Config) {
     let outcomes = block_on(async { Ok(join_all(attempts).await) }).unwrap_or_default();
     let is_rejected = |(_, outcome): &(_, Result<_, _>)| matches!(outcome, Err(PartnerError::Handshake(_)));
     // The fault of a single partner must not block the update of a running node.
-    let is_own_fault = !is_running || outcomes.len() > 1 && outcomes.iter().all(is_rejected);
+    let is_own_fault = !is_running || (outcomes.len() > 1 && outcomes.iter().all(is_rejected));
     if has_remote_partner {
         findings.warnings.extend(other_port(config));
     }

@@ -58,10 +58,10 @@ pub(super) fn is_in_use(address: impl ToSocketAddrs) -> bool {
 
 /// If this node's daemon is running, tries the proxy's own login at every server.
 pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<String, String>) -> Option<()> {
-    let section = config
-        .proxy
-        .as_ref()
-        .filter(|_| is_in_use(&config.restapi.listen))?;
+    let section = config.proxy.as_ref()?;
+    if !is_in_use(&config.restapi.listen) {
+        return None;
+    }
     let role = proxy_role(section, config.postgresql.as_ref()?);
     let attempts = block_on(Box::pin(async {
         let members = super::check_cluster::cluster(config, env).await?.members();

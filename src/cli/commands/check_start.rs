@@ -18,7 +18,7 @@ pub(super) fn start(findings: &mut Findings, config: &Config, section: &Postgres
         &shared.pg_ident,
     ];
     let has_no_parameters = section.parameters.is_empty() && shared.parameters.is_empty() && first.is_empty();
-    if findings.has_unusable_tls || has_no_parameters && files.iter().all(|file| file.is_none()) {
+    if findings.has_unusable_tls || (has_no_parameters && files.iter().all(|file| file.is_none())) {
         return;
     }
     let work = async {

@@ -93,7 +93,8 @@ pub(super) fn server(
     };
     if let Some(Err(why)) = root.map(|root| verify_server_file(file, Path::new(root))) {
         list.push(format!(
-            "postgresql.parameters.ssl_cert_file: standbys would reject {shown}: {why}. Hint: correct sslrootcert, or issue the certificate again from that CA"
+            "postgresql.parameters.ssl_cert_file: standbys would reject {shown}: {why}. Hint: correct sslrootcert, or issue the \
+             certificate again from that CA"
         ));
     }
     if mode == Some("verify-full") && lacks_name(file, host) {
@@ -115,7 +116,8 @@ pub(super) fn listeners(findings: &mut Findings, config: &Config) {
         };
         findings.warnings.extend(why.map(|why| {
             format!(
-                "raft.certfile: the other nodes would reject {}: {why}. Hint: correct raft.cafile, or issue the certificate again from that CA",
+                "raft.certfile: the other nodes would reject {}: {why}. Hint: correct raft.cafile, or issue the certificate again \
+                 from that CA",
                 file.display()
             )
         }));
@@ -153,7 +155,7 @@ fn lacks_name(file: &Path, host: &str) -> bool {
             .filter_map(|name| name.as_str().ok());
         let domain = host.split_once('.').map(|(_, domain)| domain);
         let matches = |name: &str| {
-            name.eq_ignore_ascii_case(host) || domain.is_some() && name.strip_prefix("*.") == domain
+            name.eq_ignore_ascii_case(host) || (domain.is_some() && name.strip_prefix("*.") == domain)
         };
         let name = ServerName::try_from(host).ok()?;
         Some(

@@ -117,7 +117,8 @@ impl DemoteCluster {
             .request_demotion(&facts, change)
             .map_err(|why| refused!("{why}"))?;
         console.say(&format!(
-            "{name} will not become primary, and will demote cluster {scope} when it starts. Repeat this command on all other nodes before starting their daemons; a node on which it was not run might become primary."
+            "{name} will not become primary, and will demote cluster {scope} when it starts. Repeat this command on all other nodes \
+             before starting their daemons; a node on which it was not run might become primary."
         ))?;
         Ok(CommandStatus::Success)
     }

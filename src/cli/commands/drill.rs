@@ -40,8 +40,9 @@ const POLL: Duration = Duration::from_millis(100);
 /// Test a switchover, and optionally a crash, with a client that measures the write pauses.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Run it on a node with data, as a user who can read the node file. A drill performs real switchovers: long transactions are \
-        terminated, and unlogged tables are emptied.\n\nExit status: 0 if every step completed and no acknowledged row is missing, otherwise 1."
+    after_help = "Run it on a node with data, as a user who can read the node file. A drill performs real switchovers: long \
+        transactions are terminated, and unlogged tables are emptied.\n\n\
+        Exit status: 0 if every step completed and no acknowledged row is missing, otherwise 1."
 )]
 pub struct Drill {
     /// Name of the cluster
@@ -99,13 +100,14 @@ impl Snapshot {
     /// The number of standbys that stream and could be promoted, if the primary accepts writes and waits for its current standbys.
     fn redundancy(&self) -> usize {
         let is_settled = self.explained.sync.as_ref().is_none_or(|sync| sync.settled);
+        if !is_settled || self.health.writes.status == Severity::Critical {
+            return 0;
+        }
         let ready = self.health.members.iter().filter(|member| {
             let status = self.explained.member(member.name.as_str());
             member.state == "streaming" && status.is_some_and(|status| status.may_promote == Some(true))
         });
-        ready
-            .filter(|_| is_settled && self.health.writes.status != Severity::Critical)
-            .count()
+        ready.count()
     }
 
     /// Why a drill must not begin or continue.
@@ -216,7 +218,11 @@ impl Drill {
             cleanup = Box::pin(run.clean_up()) => cleanup,
             () = signals.received() => Err(refused!("interrupted")),
         };
-        let cleanup = cleanup.map_err(|why| refused!("the database and the role matriarch_drill_* may remain: {why}. Hint: the next drill drops them"));
+        let cleanup = cleanup.map_err(|why| {
+            refused!(
+                "the database and the role matriarch_drill_* may remain: {why}. Hint: the next drill drops them"
+            )
+        });
         outcome.errors.extend(
             [result, cleanup]
                 .into_iter()
@@ -341,8 +347,9 @@ impl Drill {
             }
         }
         let writer = started.map_err(|why| refused!(
-            "the client could not commit a row ({why}); the primary was not changed. Hint: that address must lead to the primary, and pg_hba.conf must admit the role and \
-             the database matriarch_drill_NUMBER, which differ in each drill, from this machine; or choose another address with --connect"
+            "the client could not commit a row ({why}); the primary was not changed. Hint: that address must lead to the primary, \
+             and pg_hba.conf must admit the role and the database matriarch_drill_NUMBER, which differ in each drill, from this \
+             machine; or choose another address with --connect"
         ))?;
         let mut plan = vec![Action::Switchover(None), Action::Switchover(original.clone())];
         if self.crash {
@@ -409,12 +416,10 @@ impl Run {
             config.application_name(DrillSetup::APPLICATION);
             (at.to_string(), config)
         });
-        let ca = self
-            .config
-            .postgresql
-            .as_ref()
-            .and_then(config::PostgresConfig::server_ca);
-        let ca = ca.filter(|_| *verification != Verification::Anybody);
+        let ca = match &self.config.postgresql {
+            Some(section) if *verification != Verification::Anybody => section.server_ca(),
+            _ => None,
+        };
         let writer = TestWriter::start(
             configs.collect(),
             *verification,
@@ -447,12 +452,10 @@ impl Run {
     async fn setup(&self, now: &Snapshot) -> Result<DrillSetup, CliError> {
         let primary = now.primary().and_then(|name| now.explained.member(name.as_str()));
         let primary = primary.ok_or_else(|| refused!("the cluster has no primary"))?;
-        let remote = primary
-            .host
-            .clone()
-            .zip(primary.port)
-            .filter(|_| primary.name != self.config.name);
-        let remote = remote.map(|(host, port)| Endpoint { host, port });
+        let remote = match (primary.host.clone(), primary.port) {
+            (Some(host), Some(port)) if primary.name != self.config.name => Some(Endpoint { host, port }),
+            _ => None,
+        };
         let setup = self.postgres.drill_setup(remote.as_ref()).await;
         setup.map_err(|why| refused!("{why}. Hint: run the drill on the primary's machine"))
     }

@@ -98,7 +98,8 @@ impl Dsn {
             self.dbname.as_deref().unwrap_or(PLACEHOLDERS.1),
         );
         route.map_err(|why| refused!("{why}"))?.string(driver, names).ok_or_else(|| {
-            refused!("node-postgres needs the proxy or the virtual IP of a primary cluster, and a database name without ? or #. Hint: see docs/how-to/connect-clients.md")
+            refused!("node-postgres needs the proxy or the virtual IP of a primary cluster, and a database name without ? or #. \
+                Hint: see docs/how-to/connect-clients.md")
         })
     }
 }

@@ -110,9 +110,11 @@ impl List {
             wanted.push(scope.unwrap_or(answering));
         }
         let has_notes = self.format == Format::Pretty && wanted.contains(&answering);
-        let notes = member_table::notes(cluster.document())
-            .filter(|_| has_notes)
-            .collect();
+        let notes = if has_notes {
+            member_table::notes(cluster.document()).collect()
+        } else {
+            Vec::new()
+        };
         let mut shown = String::new();
         if self.timestamp {
             shown.push_str(&(local_time(0) + "\n"));
@@ -124,7 +126,7 @@ impl List {
                 cluster: if known { cluster.document() } else { &Value::Null },
                 witnesses: if known { &explained.members } else { &[] },
             };
-            let system_id = cluster.system_id().filter(|_| known);
+            let system_id = if known { cluster.system_id() } else { None };
             shown.push_str(&if self.tree {
                 members.topology(system_id)
             } else {

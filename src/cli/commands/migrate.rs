@@ -68,7 +68,7 @@ impl Migrate {
                 continue;
             };
             let question = format!("{key} {}.\nSet it to true?", problem.message);
-            if is_allowed || may_ask && console.confirm(&question)? {
+            if is_allowed || (may_ask && console.confirm(&question)?) {
                 wishes.allowed.push(key);
             }
         }
@@ -76,8 +76,9 @@ impl Migrate {
             .iter()
             .any(|problem| problem.key == config::SYNCHRONOUS_MODE);
         while may_ask && lacks_mode && wishes.synchronous_mode.is_none() {
-            let question = "synchronous_mode is not set, so a failover can lose the latest commits. With quorum, commits wait for a standby \
-                instead.\nWhich mode should the cluster use (quorum, on or off)?";
+            let question = "synchronous_mode is not set, so a failover can lose the latest commits. With quorum, commits wait for a \
+                standby instead.\n\
+                Which mode should the cluster use (quorum, on or off)?";
             let answer = console.ask(question, Some("quorum"))?;
             if MODES.contains(&answer.as_str()) {
                 wishes.synchronous_mode = Some(answer);

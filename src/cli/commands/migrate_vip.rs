@@ -44,9 +44,10 @@ fn task(text: &str) -> Option<String> {
     let settings: BTreeMap<_, _> = text.lines().filter_map(setting).collect();
     let get = |keys: [&str; 2]| keys.iter().find_map(|key| settings.get(*key)).map(String::as_str);
     // From version 2.6 on it can ask the REST API, which stays.
-    let address = settings
-        .get("ip")
-        .filter(|_| get(["dcs-type", "type"]) != Some("patroni"))?;
+    if get(["dcs-type", "type"]) == Some("patroni") {
+        return None;
+    }
+    let address = settings.get("ip")?;
     let interface =
         get(["interface", "iface"]).map_or_else(String::new, |name| format!(", interface: {name}"));
     Some(format!(

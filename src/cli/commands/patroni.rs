@@ -41,8 +41,10 @@ struct Controller {
 pub(crate) fn translated(arguments: &[OsString]) -> Result<Vec<OsString>, clap::Error> {
     let stem = arguments.first().and_then(|name| Path::new(name).file_stem());
     let own = |word: &OsString| OWN.iter().any(|own| word == own);
-    let is_own = arguments.get(1).is_some_and(own);
-    let (words, file): (&[&str], _) = match stem.and_then(OsStr::to_str).filter(|_| !is_own) {
+    if arguments.get(1).is_some_and(own) {
+        return Ok(arguments.to_vec());
+    }
+    let (words, file): (&[&str], _) = match stem.and_then(OsStr::to_str) {
         Some("patroni") => {
             let asked = Patroni::try_parse_from(arguments)?;
             let verb: &[&str] = match (asked.validate_config, asked.print) {

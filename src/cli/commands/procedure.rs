@@ -192,7 +192,7 @@ pub(super) async fn watch(
     let mut printed = BTreeMap::new();
     let mut progress_at = clock::now();
     loop {
-        let trouble = match fetch(cluster).await {
+        let obstacle = match fetch(cluster).await {
             Err(error) => Some(error.to_string()),
             Ok(all) if all.revision < revision => {
                 Some("the responding node has not applied the request yet".to_owned())
@@ -202,7 +202,8 @@ pub(super) async fn watch(
                 let status = all.procedures.into_iter().find(|status| status.id == id);
                 let status = status.ok_or_else(|| {
                     CliError::Unknown(format!(
-                        "procedure {id} is no longer listed; a switchover is listed only until it ends. Hint: `matriarch history` shows its outcome"
+                        "procedure {id} is no longer listed; a switchover is listed only until it ends. Hint: `matriarch history` \
+                         shows its outcome"
                     ))
                 })?;
                 if status.state != RunState::Running || is_enough(&status) {
@@ -210,15 +211,13 @@ pub(super) async fn watch(
                 }
                 // A daemon that has just been restarted has no reports yet.
                 let is_informed = status.members.len() < 2 || status.members.values().any(Option::is_some);
-                let members = status
-                    .members
-                    .iter()
-                    .filter(|_| is_informed)
-                    .map(|(name, progress)| (format!("  {name}"), one_line(&step(progress.as_ref()))));
-                for (subject, line) in [("Progress".to_owned(), status.description.clone())]
-                    .into_iter()
-                    .chain(members)
-                {
+                let mut lines = vec![("Progress".to_owned(), status.description.clone())];
+                if is_informed {
+                    for (name, progress) in &status.members {
+                        lines.push((format!("  {name}"), one_line(&step(progress.as_ref()))));
+                    }
+                }
+                for (subject, line) in lines {
                     if !line.is_empty()
                         && printed.insert(subject.clone(), line.clone()).as_ref() != Some(&line)
                     {
@@ -231,21 +230,10 @@ pub(super) async fn watch(
                     .flatten()
                     .find_map(|progress| progress.detail.as_ref());
                 spinner.show(detail.or(status.waits_for.as_ref()).unwrap_or(&status.phase));
-                let mut failing = status.members.iter().filter(|(_, progress)| {
-                    // A backup or a restore ends by itself if a member that it needs stays unreachable.
-                    let needs_all =
-                        status.restore.is_none() && status.kind != "backup" || status.phase == "exchange";
-                    progress
-                        .as_ref()
-                        .map_or(needs_all, |progress| progress.error.is_some())
-                });
-                failing
-                    .next()
-                    .filter(|_| status.deadline_s.is_none())
-                    .map(|(name, progress)| format!("{name}: {}", step(progress.as_ref())))
+                failing_member(&status)
             }
         };
-        match trouble {
+        match obstacle {
             None => progress_at = clock::now(),
             Some(why) if clock::now().since(progress_at) >= PATIENCE_MS => {
                 return Err(CliError::Unknown(format!(
@@ -257,6 +245,21 @@ pub(super) async fn watch(
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// A member that keeps a phase without a deadline from ending, and its step.
+fn failing_member(status: &ProcedureStatus) -> Option<String> {
+    if status.deadline_s.is_some() {
+        return None;
+    }
+    // A backup or a restore ends by itself if a member that it needs stays unreachable.
+    let is_backup_or_restore = status.restore.is_some() || status.kind == "backup";
+    let needs_all = !is_backup_or_restore || status.phase == "exchange";
+    let (name, progress) = status.members.iter().find(|(_, progress)| match progress {
+        Some(progress) => progress.error.is_some(),
+        None => needs_all,
+    })?;
+    Some(format!("{name}: {}", step(progress.as_ref())))
 }
 
 /// A member's current step, or why its last attempt failed.

@@ -76,8 +76,9 @@ fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Resul
             return Ok(PromoteBody::Token(token));
         }
     }
-    let question = "Commits that the other site has not sent are lost. If it has or starts a primary, both sites accept writes and their data \
-        diverges. It demotes itself only if it knows this cluster and can connect to it. For a test, use --detach instead.\n\
+    let question = "Commits that the other site has not sent are lost. If it has or starts a primary, both sites accept writes and \
+        their data diverges. It demotes itself only if it knows this cluster and can connect to it. For a test, use --detach \
+        instead.\n\
         Type the name of this cluster to confirm that the other site has no primary";
     if console.ask(question, None)? != cluster.name() {
         return Err(refused!("Aborted cluster promotion"));

@@ -58,8 +58,9 @@ impl Reinit {
         let takes_last = members.iter().any(Member::is_synchronous) && !cluster.members().iter().any(is_kept);
         if takes_last && super::strict::is_cluster_strict(&mut cluster).await? {
             console.note(
-                "warning: synchronous_mode_strict is on, so writes wait until another standby streams, which may take as long as the clone. \
-                 Hint: meanwhile, `matriarch edit-config -s synchronous_mode_strict_suspended=true` lets the primary commit alone",
+                "warning: synchronous_mode_strict is on, so writes wait until another standby streams, which may take as long as \
+                 the clone. Hint: meanwhile, `matriarch edit-config -s synchronous_mode_strict_suspended=true` lets the primary \
+                 commit alone",
             );
         }
         match members.iter().find(|member| member.leads()) {

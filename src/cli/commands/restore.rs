@@ -16,12 +16,12 @@ use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Finding, MOST};
 use matriarch_core::procedure::status::{ProcedureStatus, RestoreStatus, RunState};
 use serde_json::{Value, json};
 
-const IN_PLACE: &str = "A restore in place overwrites the data directory of a standby now, even if the target turns out to be unreachable. The \
-cluster has one standby fewer; with two data nodes, no failover is possible. After the cutover, only the repository has the former data, so a \
-rollback is another restore in place and requires a streaming standby.";
-const CONSEQUENCES: &str = "All sessions are disconnected. Unlogged tables are emptied, and a rollback does not bring their rows back. The standbys \
-are rewound, and no failover is possible until one has rejoined. Logical replication slots are lost; subscribers and standby clusters must be \
-rebuilt. Subscriptions of this cluster do not receive the discarded changes again.";
+const IN_PLACE: &str = "A restore in place overwrites the data directory of a standby now, even if the target turns out to be \
+    unreachable. The cluster has one standby fewer; with two data nodes, no failover is possible. After the cutover, only the \
+    repository has the former data, so a rollback is another restore in place and requires a streaming standby.";
+const CONSEQUENCES: &str = "All sessions are disconnected. Unlogged tables are emptied, and a rollback does not bring their rows \
+    back. The standbys are rewound, and no failover is possible until one has rejoined. Logical replication slots are lost; \
+    subscribers and standby clusters must be rebuilt. Subscriptions of this cluster do not receive the discarded changes again.";
 
 /// Restore the cluster, or a read-only copy of it, to an earlier time.
 ///
@@ -279,7 +279,10 @@ impl Session<'_, '_> {
         }
         self.decide_strict().await?;
         let warning = format!(
-            "A rollback gives up EVERY commit since the cutover. They remain in the repository, on a timeline of their own. {CONSEQUENCES}\nCommits made while the rollback is being prepared are discarded too. If this command is interrupted, see `matriarch restore status`, and run it again unless the restore was rolled back."
+            "A rollback gives up EVERY commit since the cutover. They remain in the repository, on a timeline of their own. \
+             {CONSEQUENCES}\n\
+             Commits made while the rollback is being prepared are discarded too. If this command is interrupted, see \
+             `matriarch restore status`, and run it again unless the restore was rolled back."
         );
         let in_place = if restore.mode == RestoreMode::InPlace {
             " It overwrites the data directory of a standby."
@@ -331,12 +334,11 @@ impl Session<'_, '_> {
 
     async fn status(&mut self) -> Result<CommandStatus, CliError> {
         let all = self.all().await?;
-        let running: Vec<_> = all.iter().filter(|(status, _)| !status.has_ended()).collect();
-        for (status, _) in running
-            .iter()
-            .copied()
-            .chain(all.last().filter(|_| running.is_empty()))
-        {
+        let mut shown: Vec<_> = all.iter().filter(|(status, _)| !status.has_ended()).collect();
+        if shown.is_empty() {
+            shown.extend(all.last());
+        }
+        for (status, _) in shown {
             show(status, self.console)?;
         }
         if all.is_empty() {
@@ -390,7 +392,9 @@ impl Session<'_, '_> {
                 format!("{}\n", findings.iter().map(object).collect::<Value>())
             }
             None => format!(
-                "No DROP TABLE, DROP DATABASE, TRUNCATE, or DELETE of at least {min_rows} rows was found since {}. Other commands, and WAL before the recoverable window, are not searched. Hint: widen the search with --since, --until, --name or --min-rows\n",
+                "No DROP TABLE, DROP DATABASE, TRUNCATE, or DELETE of at least {min_rows} rows was found since {}. Other commands, \
+                 and WAL before the recoverable window, are not searched. Hint: widen the search with --since, --until, --name or \
+                 --min-rows\n",
                 local(since_us)
             ),
             Some(last) => {
@@ -419,7 +423,9 @@ impl Session<'_, '_> {
                     String::new()
                 };
                 format!(
-                    "{table}{more}Use the LSN in the Target column: recovery to the time of a commit includes it. To undo several, use the earliest.\nFor the last row: matriarch restore --to {} --side-copy\n",
+                    "{table}{more}Use the LSN in the Target column: recovery to the time of a commit includes it. To undo several, \
+                     use the earliest.\n\
+                     For the last row: matriarch restore --to {} --side-copy\n",
                     last.target
                 )
             }
@@ -431,7 +437,11 @@ impl Session<'_, '_> {
 /// The value of an option that is a time, or a duration before now; microseconds since 1970.
 fn moment(option: &str, text: &str) -> Result<i64, CliError> {
     let now = ZonedDateTime::now();
-    let span = text.parse::<Span>().ok().filter(|_| !text.contains(':'));
+    let span = if text.contains(':') {
+        None
+    } else {
+        text.parse::<Span>().ok()
+    };
     match (
         span.and_then(|span| now.checked_sub(span.abs()).ok()),
         RecoveryTarget::parse(text, Some(&now)),

@@ -177,7 +177,10 @@ impl Switch {
                 ));
             }
             (true, true, false) => {
-                console.say(&format!("No change is made: {other} has already been promoted. To promote this cluster, run the command there."))?;
+                console.say(&format!(
+                    "No change is made: {other} has already been promoted. To promote this cluster, \
+                     run the command there."
+                ))?;
                 return verify(there, here, console).await;
             }
             (false, false, true) => return verify(here, there, console).await,
@@ -201,7 +204,8 @@ impl Switch {
         let effect = if has_begun {
             ""
         } else {
-            "This stops the primary, disconnects all sessions and empties unlogged tables. Clients must then be directed to the other site.\n"
+            "This stops the primary, disconnects all sessions and empties unlogged tables. Clients must then be directed to the \
+             other site.\n"
         };
         if !self.force && !console.confirm(&format!("{effect}Make {next} the primary cluster?"))? {
             return Err(CliError::Aborted);
@@ -211,7 +215,9 @@ impl Switch {
         }
         self.hand_over(here, there, &other, console).await.map_err(|why| {
             CliError::Unknown(format!(
-                "{why}\nThe site switch is incomplete; both clusters might be read-only. Hint: repeat this command; with --cancel, it makes this cluster the primary cluster again"
+                "{why}\n\
+                 The site switch is incomplete; both clusters might be read-only. Hint: repeat this command; with --cancel, it \
+                 makes this cluster the primary cluster again"
             ))
         })?;
         if self.cancel {

@@ -270,7 +270,8 @@ async fn show_preparation(cluster: &Cluster, spinner: &Spinner, console: &mut Co
         spinner.suspend(|| {
             if shown.is_none() {
                 console.note(&format!(
-                    "The primary still serves. The switchover continues if this command is interrupted; `matriarch procedure cancel {id}` cancels it."
+                    "The primary still serves. The switchover continues if this command is interrupted; \
+                     `matriarch procedure cancel {id}` cancels it."
                 ));
             }
             console.note(&format!("Progress: {step}"));

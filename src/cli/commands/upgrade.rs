@@ -240,6 +240,9 @@ async fn newest(cluster: &mut Cluster) -> Result<Option<ProcedureStatus>, CliErr
 }
 
 fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result<(), CliError> {
+    if status.state != RunState::Waiting {
+        return Ok(());
+    }
     let tables = Vec::from_iter(
         status
             .members
@@ -247,7 +250,7 @@ fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result
             .flatten()
             .flat_map(|it| it.differences.clone()),
     );
-    match status.upgrade.as_ref().filter(|_| status.state == RunState::Waiting) {
+    match &status.upgrade {
         None => Ok(()),
         Some(_) if !tables.is_empty() => console.say(&format!(
             "Blocked: the rows of these tables may differ between the versions: {}. Hint: see docs/reference/upgrades.md#differences",
@@ -284,7 +287,8 @@ async fn cut_over(
     let serving = upgrade.serving;
     let has_moved = rollback != (upgrade.serving > upgrade.target);
     match (has_moved, &upgrade.error) {
-        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\nHint: unless the node files have a backup section, take a full backup now (pgBackRest: run stanza-upgrade first)."))?,
+        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\n\
+            Hint: unless the node files have a backup section, take a full backup now (pgBackRest: run stanza-upgrade first)."))?,
         (true, Some(why)) => {
             return Err(CliError::Unknown(format!(
                 "the change to PostgreSQL {serving} is committed, but no primary accepts writes: {why}. Hint: see `matriarch explain`"
@@ -357,7 +361,8 @@ async fn check(
         .any(|name| !accepted.unwrap_or_default().contains(name));
     if blocks.is_empty() && lacks_consent {
         console.say(&format!(
-            "The upgrade to PostgreSQL {to} requires your consent. Hint: resolve the items above, or run `matriarch upgrade start` with --accept {}",
+            "The upgrade to PostgreSQL {to} requires your consent. Hint: resolve the items above, or run `matriarch upgrade start` \
+             with --accept {}",
             Vec::from_iter(names).join(",")
         ))?;
     } else if blocks.is_empty() {
@@ -365,7 +370,9 @@ async fn check(
             "No obstacle to an upgrade to PostgreSQL {to} was found."
         ))?;
     }
-    if let Some(seconds) = seconds.filter(|_| blocks.is_empty()) {
+    if blocks.is_empty()
+        && let Some(seconds) = seconds
+    {
         console.say(&format!(
             "Estimated write downtime: {seconds} s, based on the number of databases and tables; the standbys accept read-only \
              queries for all but the last second.\n\

@@ -39,7 +39,7 @@ impl Version {
         {
             return Err(refused!("{name} is not a member of cluster {}", cluster.name()));
         }
-        let mut well = true;
+        let mut succeeded = true;
         for member in members {
             if !self.member.is_empty() && !self.member.contains(&member.name) {
                 continue;
@@ -47,13 +47,13 @@ impl Version {
             let line = match cluster.get_from(&member, "/patroni").await {
                 Ok(status) => of_member(console.program, &member.name, &status),
                 Err(reason) => {
-                    well = false;
+                    succeeded = false;
                     format!("{}: failed to get version: {reason}", member.name)
                 }
             };
             console.say(&line)?;
         }
-        Ok(CommandStatus::from_success(well))
+        Ok(CommandStatus::from_success(succeeded))
     }
 }
 

@@ -86,7 +86,7 @@ impl Members<'_> {
         columns.extend(OPTIONAL.map(Column::left));
         let is_used = |at: usize| rows.iter().any(|row| row.get(at) != Some(&"".into()));
         // The site is not shown in a cluster without sites, even in the extended table.
-        let keep = |at: usize| at < first_optional || extended && at > first_optional || is_used(at);
+        let keep = |at: usize| at < first_optional || (extended && at > first_optional) || is_used(at);
         let title = match system_id {
             Some(id) => format!("Cluster: {} ({id})", self.name),
             None if members.is_empty() => format!("Cluster: {} (uninitialized)", self.name),
@@ -179,7 +179,7 @@ fn current_members(cluster: &Value) -> Vec<Value> {
     let mut members = array(cluster, "members").to_vec();
     for member in &mut members {
         let is_silent = silent.iter().any(|name| name.as_str() == text(member, "name"));
-        if let Some(fields) = member.as_object_mut().filter(|_| is_silent) {
+        if is_silent && let Some(fields) = member.as_object_mut() {
             fields.retain(|key, _| !REPORTED.contains(&key.as_str()));
             fields.insert("state".to_owned(), "unreachable".into());
         }

@@ -120,13 +120,14 @@ fn means_something_else(text: &str) -> bool {
     let number = text.trim_start_matches(['-', '+']);
     let digits = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_digit() || c == '_');
     let starts_with_digit = number.starts_with(|c: char| c.is_ascii_digit());
-    let is_number = starts_with_digit && number.replace('_', "").parse::<f64>().is_ok()
-        || number.starts_with('.') && number.get(1..).is_some_and(|rest| digits(rest) || rest == "inf")
-        || text.eq_ignore_ascii_case(".nan")
-        || number.starts_with("0x")
-            && number
-                .get(2..)
-                .is_some_and(|hex| hex.chars().all(|c| c.is_ascii_hexdigit()));
+    let is_decimal = starts_with_digit && number.replace('_', "").parse::<f64>().is_ok();
+    let is_fraction_or_infinity = number
+        .strip_prefix('.')
+        .is_some_and(|rest| digits(rest) || rest == "inf");
+    let is_hex = number
+        .strip_prefix("0x")
+        .is_some_and(|hex| hex.chars().all(|c| c.is_ascii_hexdigit()));
+    let is_number = is_decimal || is_fraction_or_infinity || is_hex || text.eq_ignore_ascii_case(".nan");
     let is_clock = starts_with_digit && number.contains(':') && number.split(':').all(digits);
     let date: Vec<&str> = text.splitn(3, '-').collect();
     let is_date = matches!(date.as_slice(), [year, month, day]

@@ -29,10 +29,13 @@ impl Layout {
                 "no new node is named {name}. Hint: name the nodes, as in {name}=10.0.0.11"
             ));
         }
+        if !needs_site && self.site.is_empty() {
+            return Ok(());
+        }
         let misplaced = nodes
             .iter()
             .find(|node| placed().filter(|name| **name == node.name).count() != 1);
-        match misplaced.filter(|_| needs_site || !self.site.is_empty()) {
+        match misplaced {
             Some(Member { name, .. }) => Err(refused!(
                 "node {name} must be at exactly one site. Hint: specify --site SITE={name} once"
             )),
@@ -114,11 +117,11 @@ impl Layout {
                 key != "site" && !(self.is_witness(node) && WITH_DATA.contains(&key))
             });
             result.extend(keeps.then_some(std::mem::take(&mut comments)));
-            result.extend(
-                self.site_of(node)
-                    .filter(|_| key == Some("name"))
-                    .map(|site| format!("site: '{site}'\n")),
-            );
+            if key == Some("name")
+                && let Some(site) = self.site_of(node)
+            {
+                result += &format!("site: '{site}'\n");
+            }
         }
         result + &comments
     }

@@ -87,13 +87,15 @@ struct NewCluster {
     /// Set up PgBouncer on port 6432 of every node, for transaction pooling; requires --clients as a CIDR
     #[arg(long)]
     pgbouncer: bool,
-    /// Virtual IP that is assigned to a working proxy (with --no-proxy: to the primary), such as 10.0.0.100/24; also added to the certificates
+    /// Virtual IP that is assigned to a working proxy (with --no-proxy: to the primary), such as 10.0.0.100/24; also added to
+    /// the certificates
     #[arg(long, value_name = "ADDRESS/PREFIX", value_parser = parse_vip)]
     vip: Option<IpNet>,
     /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
     #[arg(long, value_name = "NETWORK", value_parser = parse_clients)]
     clients: Option<String>,
-    /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE, or /var/lib/pgsql/SCOPE if this machine has only that directory)
+    /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE, or /var/lib/pgsql/SCOPE if this machine has
+    /// only that directory)
     #[arg(long, value_name = "DIR", value_parser = parse_directory)]
     data_dir: Option<PathBuf>,
     /// Directory of the PostgreSQL binaries (default: PATH, or the newest installation)
@@ -118,7 +120,8 @@ struct NewCluster {
     #[arg(long, value_name = "FILE", requires = "repository")]
     passphrase_file: Option<PathBuf>,
     /// Whether commits wait while there is no standby (synchronous_mode_strict); the default with three data nodes, and required with two
-    #[arg(long, value_name = "yes|no", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true, conflicts_with = "from_backup")]
+    #[arg(long, value_name = "yes|no", conflicts_with = "from_backup")]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     strict: Option<bool>,
     /// With --from-backup: accept commits that only the primary has, until the first standby has been cloned
     #[arg(long, requires = "from_backup")]
@@ -142,7 +145,8 @@ impl Member {
             .map(|file| format!("{}/{file}", shell_word(place.display())))
             .collect();
         format!(
-            "  ssh root@{host} mkdir -p {HOME} &&\n    scp {} root@{target}{HOME}/ &&\n    ssh root@{host} \"chown -R postgres: {HOME} && {then}\"",
+            "  ssh root@{host} mkdir -p {HOME} &&\n    scp {} root@{target}{HOME}/ &&\n    \
+             ssh root@{host} \"chown -R postgres: {HOME} && {then}\"",
             files.join(" ")
         )
     }
@@ -250,9 +254,9 @@ impl Init {
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
             return Err(refused!(
-                "{} belongs to an existing cluster, but --no-proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict and the backup options apply only to a new one. \
-                 Hint: a node that is added with --from inherits them; to change them, edit the node files on the nodes; \
-                 `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
+                "{} belongs to an existing cluster, but --no-proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict \
+                 and the backup options apply only to a new one. Hint: a node that is added with --from inherits them; to change \
+                 them, edit the node files on the nodes; `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
                 dir.display()
             ));
         }
@@ -352,7 +356,9 @@ impl Init {
                 continue;
             };
             write(&place.join("node.yml"), &self.layout.apply(member, &text))?;
-            if let Some(clients) = pooled.filter(|_| !self.layout.is_witness(member)) {
+            if let Some(clients) = pooled
+                && !self.layout.is_witness(member)
+            {
                 pgbouncer::write_files(&place, clients, &secrets.pgbouncer)?;
             }
             console.say(&member.install(&place, template.as_ref())?)?;
@@ -363,7 +369,9 @@ impl Init {
             )?;
         }
         if self.new.from_backup.is_some() {
-            console.say("\nThe nodes restore the repository when they start. They do not write to it, and run no background workers, before `matriarch backup resume`.")?;
+            console.say("\n\
+                The nodes restore the repository when they start. They do not write to it, and run no background workers, before \
+                `matriarch backup resume`.")?;
         }
         console.say(&format!(
             "\nKeep {}/ca.key secret: anyone who has it can issue member certificates.",
@@ -511,10 +519,19 @@ impl Init {
             passphrase,
         } = secrets;
         let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
-        let backup = self.new.backup.as_ref().or(self.new.from_backup.as_ref()).map_or_else(String::new, |repository| {
+        let repository = self.new.backup.as_ref().or(self.new.from_backup.as_ref());
+        let backup = repository.map_or_else(String::new, |repository| {
             let passphrase = passphrase.as_ref().map_or_else(String::new, |text| format!("  passphrase: {}\n", quoted(text)));
-            let s3 = if repository.starts_with('/') { "" } else { "  # Without s3.access_key and s3.secret_key, the instance's role is used; see also s3.region and s3.endpoint.\n" };
-            format!("\n# Backups and the WAL archive, with pgBackRest.\nbackup:\n  repository: {}\n{passphrase}{s3}", quoted(repository))
+            let s3 = if repository.starts_with('/') {
+                ""
+            } else {
+                "  # Without s3.access_key and s3.secret_key, the instance's role is used; \
+                 see also s3.region and s3.endpoint.\n"
+            };
+            format!(
+                "\n# Backups and the WAL archive, with pgBackRest.\nbackup:\n  repository: {}\n{passphrase}{s3}",
+                quoted(repository)
+            )
         });
         let from_backup = self.new.from_backup.as_ref().map_or_else(String::new, |_| {
             format!(
@@ -706,7 +723,8 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
             .filter(|other| other.name != name || other.host != host)
         {
             return refused(format!(
-                "files for node {} at {} already exist. Hint: use --move to change its address, or remove its directory if it is no longer a member",
+                "files for node {} at {} already exist. Hint: use --move to change its address, or remove its directory if it is no \
+                 longer a member",
                 other.name, other.host
             ));
         }
@@ -722,7 +740,8 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
             .filter_map(|other| is_ipv6(&other.host));
         if is_ipv6(&host).is_some_and(|own| others.any(|other| other != own)) {
             return refused(
-                "the nodes would connect to each other from addresses that pg_hba.conf does not admit. Hint: use either IPv4 or IPv6 for all"
+                "the nodes would connect to each other from addresses that pg_hba.conf does not admit. Hint: use either IPv4 or \
+                 IPv6 for all"
                     .to_owned(),
             );
         }

@@ -60,7 +60,7 @@ pub(super) fn lines(new: &NewCluster, data_nodes: usize, data_sites: usize) -> S
         }
         None => {}
     }
-    if new.suspend_strict || strict == Some(true) && data_nodes == 1 {
+    if new.suspend_strict || (strict == Some(true) && data_nodes == 1) {
         lines += &format!("    {SUSPENDED}: true   # until the first standby has caught up\n");
     }
     if data_sites == 2 && strict == Some(true) {
