@@ -79,7 +79,10 @@ impl Certificates {
         others_have_tls: bool,
     ) -> Option<(PathBuf, PathBuf)> {
         self.shown.clone().or_else(|| {
-            let section = config.postgresql.as_ref().filter(|_| !self.has_server)?;
+            if self.has_server {
+                return None;
+            }
+            let section = config.postgresql.as_ref()?;
             let shared = section
                 .dynamic_commands
                 .then_some(&settings.postgresql.parameters);

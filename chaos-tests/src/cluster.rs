@@ -73,15 +73,19 @@ impl TestCluster {
             std::fs::create_dir_all(node_dir.join("socket")).expect("directory of the sockets");
             chown_to_postgres(&node_dir);
             chown_to_postgres(&node_dir.join("socket"));
-            let data_dir = match options.disk_mib.filter(|_| options.witness != Some(i)) {
-                Some(mib) => {
+            let data_dir = match options.disk_mib {
+                Some(mib) if options.witness != Some(i) => {
                     let at = node_dir.join("disk");
                     disks.push(Disk::create(node_dir.join("disk.img"), at.clone(), mib));
                     at.join("data")
                 }
-                None => node_dir.join("data"),
+                _ => node_dir.join("data"),
             };
-            let voter = options.witness.filter(|_| options.only_witness_votes);
+            let voter = if options.only_witness_votes {
+                options.witness
+            } else {
+                None
+            };
             let votes = |i: usize| voter.is_none_or(|voter| voter == i);
             let others = ips
                 .iter()

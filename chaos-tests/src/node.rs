@@ -101,9 +101,9 @@ impl Node {
                 .iter()
                 .flat_map(|host| host.prefix())
                 .any(|word| word == "setpriv");
-            let user = crate::cluster::postgres_ids().filter(|_| !changes_user);
+            let needs_user = crate::cluster::postgres_ids().is_some() && !changes_user;
             let log = self.dir.with_extension("pgbouncer.log");
-            self.pgbouncer = Some(self.spawn(&binary, user.map(|_| "--user=postgres"), &file, &log));
+            self.pgbouncer = Some(self.spawn(&binary, needs_user.then_some("--user=postgres"), &file, &log));
         }
     }
 

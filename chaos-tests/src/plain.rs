@@ -246,7 +246,10 @@ pub fn restore(node: &crate::node::Node, dir: &Path, more: &[&str]) {
             .expect("the server runs")
             .contains("ready")
     };
-    for _ in (0..60_000).take_while(|_| !is_ready()) {
+    for _ in 0..60_000 {
+        if is_ready() {
+            break;
+        }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }

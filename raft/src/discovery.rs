@@ -72,7 +72,9 @@ impl EmptyNode {
         let (at, best) = current().max_by_key(|(_, group)| rank(group))?;
         let tie =
             current().find(|(_, other)| other.foundation != best.foundation && rank(other) == rank(best));
-        if let Some((other, _)) = tie.filter(|_| !best.vacant) {
+        if let Some((other, _)) = tie
+            && !best.vacant
+        {
             return Some(Outcome::Object(format!(
                 "{other} and {at} belong to different Raft groups"
             )));

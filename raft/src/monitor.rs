@@ -68,13 +68,12 @@ async fn send_numbers(node: &Node, members: &BTreeMap<u64, String>) -> BTreeSet<
     let known = node.pools.round_trips().known();
     for (&id, addr) in members {
         let request = Request::Sequence(node.place.sequence.numbers_for(id));
-        for lane in ELECTION_LANES
-            .into_iter()
-            .filter(|_| known.get(&id) >= Some(&DISTANT))
-        {
-            let pool = node.pools.pool(addr, id, lane);
-            let request = request.clone();
-            tokio::spawn(async move { pool.call(&request, DEADLINE).await });
+        if known.get(&id) >= Some(&DISTANT) {
+            for lane in ELECTION_LANES {
+                let pool = node.pools.pool(addr, id, lane);
+                let request = request.clone();
+                tokio::spawn(async move { pool.call(&request, DEADLINE).await });
+            }
         }
         // See `Group::is_refused_by`.
         node.pools.pool(addr, id, Lane::Survey).keep_open();

@@ -178,12 +178,19 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
     // A change is complete only when its last entry is committed: until then another leader may have to finish it.
     let sets = voter_sets(committed.get_joint_config(), membership.get_joint_config());
     let alone = voters.len() == 1 && voters.iter().all(|v| v.id == metrics.id);
-    let age = quorum_ack_age(metrics, alone).filter(|_| leading);
+    let age = if leading {
+        quorum_ack_age(metrics, alone)
+    } else {
+        None
+    };
     Status {
         id: metrics.id,
         joined: committed.get_node(&metrics.id).is_some(),
-        lead: lead(metrics, age, node.settings.leader_lease_ms()).filter(|_| leading),
-        leader: metrics.current_leader.filter(|_| fatal.is_none()).and_then(peer),
+        lead: lead(metrics, age, node.settings.leader_lease_ms()),
+        leader: match fatal {
+            None => metrics.current_leader.and_then(peer),
+            Some(_) => None,
+        },
         voters,
         changing: sets.len() > 1,
         coming: sets.windows(2).flat_map(coming).collect(),

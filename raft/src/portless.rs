@@ -115,7 +115,7 @@ fn apply_update(
     update: WatchBytes,
 ) -> Result<(), String> {
     let later = update.foundation != known.foundation || update.applied > known.applied;
-    if let Some(state) = update.state.as_ref().filter(|_| later) {
+    if later && let Some(state) = &update.state {
         machine.restore(state).map_err(|halt| halt.why)?;
         known.applied = update.applied;
         known.foundation = update.foundation;

@@ -170,7 +170,11 @@ impl Session {
         previous: Option<u32>,
     ) -> Result<(), String> {
         let known = metrics(raft);
-        let applied = known.last_applied.filter(|_| request.vote >= known.vote);
+        let applied = if request.vote >= known.vote {
+            known.last_applied
+        } else {
+            None
+        };
         let found = node
             .store()
             .and_then(|store| fork::find(&LogStore::new(store), request, previous, applied));

@@ -124,7 +124,11 @@ pub fn routes(facts: &Facts) -> Routes {
         return Routes::default();
     };
     let route = |selection: Selection, at: &dyn Fn(&Offer<'_>) -> Option<Endpoint>| {
-        let vip = vip.filter(|_| selection != Selection::PreferStandby);
+        let vip = if selection == Selection::PreferStandby {
+            None
+        } else {
+            vip
+        };
         let mut hosts = Vec::from_iter(offers.iter().filter_map(at));
         if let Some((address, _)) = vip {
             hosts.iter_mut().for_each(|at| at.host = address.to_string());
@@ -241,10 +245,10 @@ impl Route {
                 )
             }
             Driver::NodePostgres => {
-                let host = self
-                    .hosts
-                    .first()
-                    .filter(|_| self.selection == Selection::Proxy || self.hosts.len() == 1)?;
+                if self.selection != Selection::Proxy && self.hosts.len() != 1 {
+                    return None;
+                }
+                let host = self.hosts.first()?;
                 // It does not decode the characters that are reserved in a URL's path.
                 if database.contains(['?', '#']) {
                     return None;
@@ -260,7 +264,9 @@ impl Route {
                     "connectionString": format!("postgresql://{url_user}@{host}/{url_database}?uselibpqcompat=true&{tls}"),
                     "connectionTimeoutMillis": wait_ms,
                 });
-                if let Some(options) = options.as_object_mut().filter(|_| !self.is_virtual_ip) {
+                if !self.is_virtual_ip
+                    && let Some(options) = options.as_object_mut()
+                {
                     options.insert("keepAlive".to_owned(), true.into());
                     options.insert("keepAliveInitialDelayMillis".to_owned(), 5_000.into());
                     options.insert("query_timeout".to_owned(), 30_000.into());

@@ -63,10 +63,8 @@ pub(super) fn configure(
     if settings.paused && !old.paused {
         admit(state, Activity::Pause, None)?;
     }
-    if let Some(name) = old
-        .backup_suspended
-        .as_ref()
-        .filter(|_| settings.backup_suspended != old.backup_suspended)
+    if let Some(name) = &old.backup_suspended
+        && settings.backup_suspended != old.backup_suspended
     {
         return Err(refusal!(
             "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. Hint: keep the key, or use `matriarch backup resume`"

@@ -86,7 +86,11 @@ pub async fn run(
             settings: &rules,
             caught_up: &caught_up,
             holder_refuses: holder.is_some_and(|holder| refusing.latest().contains(&holder.info.raft_id)),
-            waiting: raft.waiting.as_deref().filter(|_| vote.is_none()),
+            waiting: if vote.is_none() {
+                raft.waiting.as_deref()
+            } else {
+                None
+            },
         };
         for action in core.step(judgement, &observation) {
             match action {

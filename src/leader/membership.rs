@@ -21,9 +21,10 @@ pub(super) fn votes_without(group: &Group, state: &State, member: &str) -> Votes
     let id = state
         .member(&member.into())
         .map_or(0, |member| member.info.raft_id);
-    let leader = successor(&status)
-        .filter(|_| id == status.id)
-        .unwrap_or(status.id);
+    let leader = match successor(&status) {
+        Some(successor) if id == status.id => successor,
+        _ => status.id,
+    };
     let caught_up = |id: u64| (id, id == status.id || status.peers_level.contains(&(id, true)));
     let before: BTreeMap<u64, bool> = status.voters.iter().map(|peer| caught_up(peer.id)).collect();
     // Only a learner that has caught up becomes a voter.

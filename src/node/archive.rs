@@ -64,7 +64,11 @@ impl ArchiveTask {
         let is_ours = observed
             .probe()
             .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == observed.state.system_id);
-        let running = ops.zip(observed.guard.postmaster).filter(|_| is_ours);
+        let running = if is_ours {
+            ops.zip(observed.guard.postmaster)
+        } else {
+            None
+        };
         let input = running.map(|(ops, postmaster)| Input {
             ops: ops.clone(),
             postmaster,

@@ -49,12 +49,14 @@ pub(super) fn facts(
     // A group that is in service has a verdict of its own, and shows a conflict as a warning.
     let is_answered =
         answer.standing.is_some() && observed.now.since(answer.at) < Facts::patience_ms(&observed.settings);
-    let conflict = extra.raft.conflict.as_ref().filter(|_| !is_answered);
-    let conflict = conflict.map(|conflict| LeaderStatus {
-        rule: "group-conflict".to_owned(),
-        reason: super::group_conflict::describe(conflict, &observed.config),
-        ..LeaderStatus::default()
-    });
+    let conflict = match &extra.raft.conflict {
+        Some(conflict) if !is_answered => Some(LeaderStatus {
+            rule: "group-conflict".to_owned(),
+            reason: super::group_conflict::describe(conflict, &observed.config),
+            ..LeaderStatus::default()
+        }),
+        _ => None,
+    };
     let mut facts = Facts {
         me: observed.config.name.clone(),
         scope: observed.config.scope.clone(),

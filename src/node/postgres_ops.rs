@@ -513,9 +513,14 @@ impl PostgresOps {
             .refuses(&fresh.collect(), &before, &after, Scope::ThisNode)
             .await;
         let conflict = |file: &Config, effective: &Effective| {
-            sync::delay_conflict(&file.name, &file.tags, settings).filter(|_| effective.delays_replay())
+            if !effective.delays_replay() {
+                return None;
+            }
+            sync::delay_conflict(&file.name, &file.tags, settings)
         };
-        refused.extend(conflict(file, &after).filter(|_| conflict(&self.settings.config, &before).is_none()));
+        if conflict(&self.settings.config, &before).is_none() {
+            refused.extend(conflict(file, &after));
+        }
         if refused.is_empty() { Ok(()) } else { Err(refused) }
     }
 

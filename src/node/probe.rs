@@ -93,10 +93,10 @@ impl Files {
 
 /// The timeline of a standby that follows through the archive, if that is later than the one that it shows.
 async fn restored_timeline(postgres: &Postgres, probe: &Probe) -> Option<Timeline> {
-    let (known, replayed) = probe
-        .timeline
-        .zip(probe.replayed)
-        .filter(|_| probe.restores && probe.wal_receiver.is_none())?;
+    if !probe.restores || probe.wal_receiver.is_some() {
+        return None;
+    }
+    let (known, replayed) = probe.timeline.zip(probe.replayed)?;
     let wal = postgres.wal();
     let reading = tokio::task::spawn_blocking(move || wal.restored_timeline(known, replayed));
     tokio::time::timeout(LATE, reading).await.ok()?.ok()?.ok()?
@@ -174,19 +174,22 @@ pub async fn run(
             pause_ms = STARTING.first_ms;
             None
         };
-        if let Some(probe) = answer
-            .as_mut()
-            .filter(|_| settings.latest().standby_cluster.is_some())
+        if let Some(probe) = &mut answer
+            && settings.latest().standby_cluster.is_some()
         {
             probe.timeline = restored_timeline(&postgres, probe).await.or(probe.timeline);
         }
-        let mut awaited_wal = before.awaited_wal.filter(|_| same && before.probe.is_none());
+        let mut awaited_wal = if same && before.probe.is_none() {
+            before.awaited_wal
+        } else {
+            None
+        };
         if answer.is_none() && status == Some(ServerStatus::Starting) && now >= recovery_at {
             recovery_at = now.plus(RECOVERY_EVERY_MS);
             awaited_wal = watch_recovery(&postgres, awaited_wal, now).await;
         }
         let is_unopened = answer.is_none() && status == Some(ServerStatus::Starting);
-        let mut unopened = before.unopened.clone().filter(|_| same);
+        let mut unopened = if same { before.unopened.clone() } else { None };
         if is_unopened && now >= unopened_at {
             unopened_at = now.plus(settings.latest().report_interval_ms);
             let near = unopened.and_then(|probe| probe.received);
@@ -219,7 +222,10 @@ pub async fn run(
             // It has a timeout, and nothing waits for it.
             tokio::spawn(async move { session.connections.renew_spares().await });
         }
-        let answer = next.probe.clone().filter(|_| answered).or(next.unopened.clone());
+        let answer = match &next.probe {
+            Some(probe) if answered => Some(probe.clone()),
+            _ => next.unopened.clone(),
+        };
         publish.send_modify(|probed| {
             let known = std::mem::replace(probed, next);
             if known.postmaster == probed.postmaster {

@@ -56,10 +56,8 @@ impl RemotePoller {
         loop {
             let state = self.state.latest();
             let report = reports.latest();
-            let postgres = self
-                .postgres
-                .latest()
-                .filter(|_| state.primacy.holder() == Some(report.member()));
+            let is_holder = state.primacy.holder() == Some(report.member());
+            let postgres = if is_holder { self.postgres.latest() } else { None };
             let upstream = if postgres.is_some() && state.primacy.is_standby() {
                 self.config.latest().upstream_servers(&self.settings.latest())
             } else {
@@ -74,7 +72,7 @@ impl RemotePoller {
                 !state.remote_clusters.is_empty() || !followers(&report).is_empty()
             };
             let mut survey = Survey::default();
-            if let Some(postgres) = postgres.filter(|_| has_work) {
+            if has_work && let Some(postgres) = postgres {
                 survey.epoch = state.epoch;
                 if let Err(why) = postgres.ensure_pgpass().await {
                     tracing::debug!("{why}");
@@ -166,7 +164,11 @@ impl RemotePoller {
                 before.map_or(RewindSource::NotYet, |_| RewindSource::Unusable)
             }),
         };
-        let cluster = next.cluster.clone().filter(|_| Some(next.system_id) == system_id);
+        let cluster = if Some(next.system_id) == system_id {
+            next.cluster.clone()
+        } else {
+            None
+        };
         self.chosen.send_replace(Some(Arc::new(next)));
         cluster
     }
@@ -256,7 +258,10 @@ async fn ask_all<T: Send + 'static, F: Future<Output = Result<T, PostgresError>>
         others,
     )
     .await;
-    error.filter(|_| answers.is_empty()).map_or(Ok(answers), Err)
+    match error {
+        Some(error) if answers.is_empty() => Err(error),
+        _ => Ok(answers),
+    }
 }
 
 fn streams(report: &Report) -> bool {

@@ -136,7 +136,7 @@ impl SettingsFilter {
                 .await;
         }
         effective.leave_out(&checked.refused);
-        effective.pg_hba = given.hba.filter(|_| !checked.keeps_hba);
+        effective.pg_hba = if checked.keeps_hba { None } else { given.hba };
         if checked.keeps_ident {
             effective.pg_ident = None;
         }
@@ -267,7 +267,7 @@ impl SettingsFilter {
                 Some(value) => config::without_words_of(value, &rejected.why),
                 None => rejected.why.clone(),
             };
-            if let Some(value) = altered.get(&rejected.name).filter(|_| runs).map(shown) {
+            if runs && let Some(value) = altered.get(&rejected.name).map(shown) {
                 trial.parameters.remove(&rejected.name);
                 messages.push(format!(
                     "{} = '{value}', set by ALTER SYSTEM, would prevent PostgreSQL from starting: {why}",
@@ -338,7 +338,11 @@ impl SettingsFilter {
                 keeps_hba = found.hba.is_some();
                 keeps_ident = found.ident.is_some();
                 let theirs = given.hba.is_none() && keeps_hba;
-                let fallback = self.postgres.conf().last_valid_hba().filter(|_| theirs);
+                let fallback = if theirs {
+                    self.postgres.conf().last_valid_hba()
+                } else {
+                    None
+                };
                 for (key, why) in [("pg_hba", found.hba), ("pg_ident", found.ident)] {
                     let stays = match &fallback {
                         Some(fallback) if key == "pg_hba" => format!("using {} instead", fallback.display()),

@@ -28,7 +28,10 @@ pub(super) struct WriterStatus {
 impl WriterStatus {
     /// The member that accepts writers and is not about to stop.
     pub(super) fn open_primary(&self) -> Option<&ServingPrimary> {
-        self.serving.as_ref().filter(|_| self.pause.is_none())
+        if self.pause.is_some() {
+            return None;
+        }
+        self.serving.as_ref()
     }
 
     pub(super) fn of(facts: &Facts, now: Moment) -> Self {
@@ -68,7 +71,9 @@ impl WriterStatus {
                 None => {}
             }
         }
-        status.pause = pause_request(facts).filter(|_| is_fresh);
+        if is_fresh {
+            status.pause = pause_request(facts);
+        }
         status.system_id = state.system_id;
         status
     }

@@ -167,7 +167,10 @@ fn run_archiver(world: &mut World, n: usize) {
         local.writing.1 += SEGMENT;
     }
     for _ in 0..ROUND.1 {
-        let Some(next) = local.queue.first_entry().filter(|_| !local.is_held) else {
+        if local.is_held {
+            return;
+        }
+        let Some(next) = local.queue.first_entry() else {
             return;
         };
         if archive.outage.contains(&world.now) || archive.files.contains_key(next.key()) {
@@ -334,8 +337,10 @@ pub fn check(world: &mut World) {
         .nodes
         .iter()
         .any(|node| node.pg.system.0 != SYSTEM || node.target.is_some());
-    let primary = world.nodes.iter().find(|node| node.gate.is_some());
-    let Some(primary) = primary.filter(|_| !world.archive.nodes.is_empty() && !is_upgraded) else {
+    if world.archive.nodes.is_empty() || is_upgraded {
+        return;
+    }
+    let Some(primary) = world.nodes.iter().find(|node| node.gate.is_some()) else {
         return;
     };
     let target = primary.pg.lsn(primary.pg.flushed).0;

@@ -292,10 +292,10 @@ fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews
     let streams = report.postgres.as_ref().is_some_and(|p| p.streamed_in.is_some());
     let is_over = |of: &mut u64| streams && *of != node.pg.pm;
     node.excused.take_if(is_over);
-    let opened = gate.filter(|_| node.gate != gate);
+    let has_changed = node.gate != gate;
     node.gate = gate;
     daemon.report = report;
-    if let Some(epoch) = opened {
+    if has_changed && let Some(epoch) = gate {
         oracle::gate_opens(world, n, epoch);
     }
     if urgent {
@@ -377,9 +377,10 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
     let stream = pg.receiver.and_then(|id| world.streams.get(&id));
     let streaming = standby && stream.is_some_and(|stream| stream.receiver_open);
     let end = pg.lsn(pg.log.len());
-    let upstream = stream
-        .filter(|_| streaming)
-        .map(|stream| &world.nodes[stream.from].pg);
+    let upstream = match stream {
+        Some(stream) if streaming => Some(&world.nodes[stream.from].pg),
+        _ => None,
+    };
     let followed = upstream.map(|up| up.timeline()).filter(|timeline| {
         let left = pg.histories.get(&timeline.0);
         left.is_none_or(|(_, switch)| end.0 >= *switch)
@@ -406,7 +407,7 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
         in_force: InForce {
             names: names.clone(),
             commits: "on".to_owned(),
-            conninfo: conninfo(pg.upstream.filter(|_| standby)),
+            conninfo: conninfo(if standby { pg.upstream } else { None }),
             restarts: false,
             cluster: None,
             holds_logins: false,

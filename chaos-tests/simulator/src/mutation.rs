@@ -165,11 +165,10 @@ pub fn accept_first_promise(
     evaluation: &mut Evaluation,
     now: Moment,
 ) {
-    let Some(epoch) = state
-        .primacy
-        .fencing()
-        .filter(|_| evaluation.rule == "await-standbys")
-    else {
+    if evaluation.rule != "await-standbys" {
+        return;
+    }
+    let Some(epoch) = state.primacy.fencing() else {
         return;
     };
     let Some(daemon) = &world.nodes[n].daemon else {
@@ -214,7 +213,7 @@ pub fn promote_anyway(state: &State, ended: bool, evaluation: &mut Evaluation) {
         .switchover
         .as_ref()
         .and_then(|switchover| switchover.of(state.epoch));
-    if let Some(begun) = begun.filter(|_| ended) {
+    if ended && let Some(begun) = begun {
         let act = Act::Promote {
             member: begun.to.clone(),
             epoch: state.epoch.next(),

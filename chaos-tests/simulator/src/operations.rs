@@ -46,7 +46,9 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             promotes_from,
             ..
         } => {
-            if let Some(own) = promotes_from.filter(|_| stage == 0) {
+            if stage == 0
+                && let Some(own) = *promotes_from
+            {
                 let target = own.max(others.unwrap_or(own)).0 + FOREIGN_TIMELINES + 1;
                 let record = world.fresh();
                 world.nodes[n].pg.begin_timeline(record, target, *epoch);
@@ -520,7 +522,8 @@ fn prove(world: &mut World, n: usize, job: &Job, proof: &Proof, stage: u8) {
     if pg.names.text != proof.names {
         return again(world, n, job.id, POLL, 0);
     }
-    let Some(record) = job.record.filter(|_| stage > 0) else {
+    let record = if stage > 0 { job.record } else { None };
+    let Some(record) = record else {
         let dropped = |to: usize| proof.dropped.contains(&world.nodes[to].name.0);
         let ended: Vec<u64> = world
             .streams

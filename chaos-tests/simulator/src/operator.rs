@@ -39,7 +39,10 @@ fn iso(ms: u64) -> String {
 pub fn propose(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>) -> Option<Act>) {
     let leader = FaultTarget::Leader.node(world);
     let node = &world.nodes[leader];
-    let Some(term) = node.raft.lead(world.now, true).filter(|_| node.daemon.is_some()) else {
+    if node.daemon.is_none() {
+        return;
+    }
+    let Some(term) = node.raft.lead(world.now, true) else {
         return;
     };
     let state = node.state.clone();

@@ -133,7 +133,7 @@ pub fn orphan(world: &mut World, n: usize, pm: u64) {
     let pg = &mut world.nodes[n].pg;
     // A restarted primary may not have written anything in its epoch yet.
     let last = pg.log.last().map_or(Epoch(0), |record| record.epoch);
-    let epoch = pg.epoch.filter(|_| there).unwrap_or(last);
+    let epoch = if there { pg.epoch.unwrap_or(last) } else { last };
     if there {
         let timeline = pg.timeline().0;
         pg.flushed = pg.write(id, timeline, 120, epoch);
@@ -145,8 +145,10 @@ pub fn orphan(world: &mut World, n: usize, pm: u64) {
 /// A client's write reaches the server; returns whether it was accepted.
 pub fn write(world: &mut World, n: usize, client: Option<(usize, u64)>) -> bool {
     let node = &world.nodes[n];
-    let takes = node.pg.proc == Proc::Primary && node.pg.stopping.is_none();
-    let Some(epoch) = node.pg.epoch.filter(|_| takes) else {
+    if node.pg.proc != Proc::Primary || node.pg.stopping.is_some() {
+        return false;
+    }
+    let Some(epoch) = node.pg.epoch else {
         return false;
     };
     let id = world.fresh();

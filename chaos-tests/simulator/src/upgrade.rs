@@ -215,7 +215,10 @@ fn build(world: &mut World, n: usize, upgrade: &Upgrade) {
     let record = record(world, upgrade.generation, None);
     let fresh = world.fresh();
     let node = &mut world.nodes[n];
-    let pg = match node.target.take().filter(|_| upgrade.is_cut_over()) {
+    if !upgrade.is_cut_over() {
+        node.target = None;
+    }
+    let pg = match node.target.take() {
         None => {
             let mut pg = Pg {
                 system: (1_000 + fresh, upgrade.target),
@@ -303,8 +306,11 @@ fn source(world: &World, n: usize, from: usize, copy: Incarnation) -> Option<Pg>
 fn follow(world: &mut World, n: usize, upgrade: &Upgrade, primary: &TargetPrimary) -> bool {
     let from = place(&world.nodes[n].state, &primary.member);
     let has_tables = !upgrade.is_in_place()
-        || world.nodes[n].pg.present && world.nodes[n].pg.log == world.nodes[from].pg.log;
-    let Some(pg) = source(world, n, from, primary.copy).filter(|_| has_tables) else {
+        || (world.nodes[n].pg.present && world.nodes[n].pg.log == world.nodes[from].pg.log);
+    if !has_tables {
+        return false;
+    }
+    let Some(pg) = source(world, n, from, primary.copy) else {
         return false;
     };
     let old = world.nodes[n].target.take();
@@ -332,8 +338,9 @@ fn follow(world: &mut World, n: usize, upgrade: &Upgrade, primary: &TargetPrimar
 fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
     let agreed = change.upgrade.primary.as_ref().map(|primary| primary.copy);
     let own = world.nodes[n].target.as_ref().map(|target| target.record.copy);
-    let Some(copy) = own.filter(|_| own == agreed && has_slots(world, n)) else {
-        return false;
+    let copy = match own {
+        Some(copy) if own == agreed && has_slots(world, n) => copy,
+        _ => return false,
     };
     if world.mutation != Mutation::TargetBehind {
         apply_rows(world, n);
@@ -344,7 +351,8 @@ fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
         change.standbys
     };
     for other in 0..world.nodes.len() {
-        if let Some(pg) = source(world, other, n, copy).filter(|_| missing > 0)
+        if missing > 0
+            && let Some(pg) = source(world, other, n, copy)
             && change.upgrade.standbys.contains_key(&world.nodes[other].name)
             && let Some(target) = world.nodes[other]
                 .target

@@ -195,8 +195,13 @@ impl World {
 
     /// The Raft addresses in the node files, as far as the bootstrap needs them.
     pub fn partners(&self, state: &State) -> Vec<String> {
-        let nodes = self.nodes.iter().filter(|_| state.system_id.is_none());
-        nodes.map(|node| node.config.raft.self_addr.clone()).collect()
+        if state.system_id.is_some() {
+            return Vec::new();
+        }
+        self.nodes
+            .iter()
+            .map(|node| node.config.raft.self_addr.clone())
+            .collect()
     }
 
     /// The newest agreed state that any node has applied.

@@ -260,11 +260,11 @@ fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), Error> 
         .iter()
         .copied()
         .filter(|fault| is_selected(fault.name()));
-    let actions = Action::ALL
-        .iter()
-        .chain(Action::WITH_BACKUPS.iter().filter(|_| arguments.backups))
-        .copied()
-        .filter(|action| is_selected(action.name()));
+    let mut actions = Action::ALL.to_vec();
+    if arguments.backups {
+        actions.extend(Action::WITH_BACKUPS);
+    }
+    let actions = actions.into_iter().filter(|action| is_selected(action.name()));
     Ok((faults.collect(), actions.collect()))
 }
 

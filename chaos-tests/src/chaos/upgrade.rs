@@ -88,7 +88,7 @@ impl Upgrader {
             tokio::time::sleep(delay).await;
             for file in files.iter().cycle() {
                 tokio::time::sleep(Duration::from_millis(500)).await;
-                if let Some(backup) = backup.as_ref().filter(|_| !is_backed_up) {
+                if !is_backed_up && let Some(backup) = &backup {
                     is_backed_up = backup.take(to).await;
                 }
                 let status = run_command(file, "status").await;

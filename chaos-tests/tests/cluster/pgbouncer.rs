@@ -333,17 +333,15 @@ async fn no_client_inherits_the_session_of_another() {
     pooled.cluster.until("all are reset", RETURN_S, is_reset).await;
     let block = "BEGIN; LOCK pg_description IN SHARE MODE";
     superuser.batch_execute(block).await.unwrap();
-    for leave in [
+    let mut leftovers = vec![
         "CREATE TEMPORARY TABLE kept (); SET statement_timeout = 200",
         "SELECT setseed(0.5)",
         "SELECT dblink_get_connections()",
-    ]
-    .into_iter()
-    .chain(
-        ["SELECT keep()", "DO LANGUAGE plperl '$_SHARED{tenant} = 7'"]
-            .into_iter()
-            .filter(|_| has_perl),
-    ) {
+    ];
+    if has_perl {
+        leftovers.extend(["SELECT keep()", "DO LANGUAGE plperl '$_SHARED{tenant} = 7'"]);
+    }
+    for leave in leftovers {
         bounded(first.batch_execute("BEGIN")).await.unwrap();
         let pid: i32 = bounded(first.query_one("SELECT pg_backend_pid()", &[]))
             .await

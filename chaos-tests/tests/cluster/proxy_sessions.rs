@@ -552,7 +552,7 @@ async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
         let read = async || Some(client.query_one(&show, &[]).await.ok()?.get::<_, String>(0));
         let before = read().await;
         cluster.switch_over(old, new).await;
-        assert_eq!(read().await, before.filter(|_| is_moved), "{name}");
+        assert_eq!(read().await, if is_moved { before } else { None }, "{name}");
         std::fs::write(&file, original).unwrap();
         server.sql("SELECT pg_reload_conf()").await.unwrap();
     }

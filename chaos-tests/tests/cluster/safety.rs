@@ -26,11 +26,12 @@ fn capabilities(status: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgresql_and_scripts_inherit_no_capabilities() {
-    let Some((uid, gid)) =
-        matriarch_chaos::cluster::postgres_ids().filter(|_| nix::unistd::geteuid().is_root())
-    else {
-        matriarch_chaos::skipped!("needs root");
-        return;
+    let (uid, gid) = match matriarch_chaos::cluster::postgres_ids() {
+        Some(ids) if nix::unistd::geteuid().is_root() => ids,
+        _ => {
+            matriarch_chaos::skipped!("needs root");
+            return;
+        }
     };
     let script = "#!/bin/sh\ncat /proc/self/status > $(dirname $0)/$1.status\n";
     let options = Options {

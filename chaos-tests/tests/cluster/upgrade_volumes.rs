@@ -10,11 +10,12 @@ use matriarch_chaos::{STARTUP_S, TestCluster, plain};
 
 /// A cluster of the version `old` that is not started yet, if this machine has both versions.
 fn with_volumes(addresses: &Addresses, old: u32, new: u32) -> Option<(TestCluster, Operator)> {
-    let programs = plain::bin_dir_of(old)
-        .filter(|_| plain::bin_dir_of(new).is_some() && nix::unistd::Uid::effective().is_root());
-    let Some(programs) = programs else {
-        matriarch_chaos::skipped!("needs root for mounts, and PostgreSQL {old} and {new}");
-        return None;
+    let programs = match (plain::bin_dir_of(old), plain::bin_dir_of(new)) {
+        (Some(programs), Some(_)) if nix::unistd::Uid::effective().is_root() => programs,
+        _ => {
+            matriarch_chaos::skipped!("needs root for mounts, and PostgreSQL {old} and {new}");
+            return None;
+        }
     };
     let mut options = logical();
     // As many as a target instance has, so that no restart is pending after a cutover.
@@ -84,11 +85,12 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
     let addresses = Addresses::take(3);
-    let Some((mut cluster, operator)) =
-        with_volumes(&addresses, 13, 15).filter(|_| matriarch_chaos::plain::has_pgbackrest())
-    else {
+    let Some((mut cluster, operator)) = with_volumes(&addresses, 13, 15) else {
         return;
     };
+    if !plain::has_pgbackrest() {
+        return;
+    }
     cluster.use_repository(None);
     let server = start(&mut cluster, 15).await;
     await_backed_up(&cluster, &operator).await;

@@ -127,7 +127,7 @@ async fn await_converged(ip: Ipv4Addr) -> u16 {
                 status.is_some_and(|(_, body)| body.contains("\"replication_state\": \"streaming\"")),
             );
         }
-        primary.filter(|_| streaming == 2)
+        if streaming == 2 { primary } else { None }
     };
     let wait = async {
         loop {

@@ -197,8 +197,10 @@ async fn inject_fault(world: &Arc<World>) {
         }
         15 | 16 => {
             let duration = Duration::from_millis(world.rng().within(20, 1500));
-            for site in (0..count).filter(|_| world.rng().chance(600)) {
-                world.stall(site, duration);
+            for site in 0..count {
+                if world.rng().chance(600) {
+                    world.stall(site, duration);
+                }
             }
         }
         14 => hand_over_and_cut(world).await,

@@ -166,7 +166,10 @@ impl World {
     /// Returns the node of a site, unless it has crashed or restarted since `life`.
     pub(crate) fn node(&self, site: usize, life: u64) -> Option<Arc<Node>> {
         let sites = self.sites();
-        sites[site].node.clone().filter(|_| sites[site].life == life)
+        if sites[site].life != life {
+            return None;
+        }
+        sites[site].node.clone()
     }
 
     pub(crate) fn living(&self, site: usize) -> Option<Arc<Node>> {

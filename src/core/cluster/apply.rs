@@ -62,9 +62,13 @@ fn lossless_since(old: &State, new: &State) -> Option<Timeline> {
     let replaces_data =
         new.system_id != old.system_id || new.last_restore().is_some_and(|last| last.epoch == new.epoch);
     let may_lose = new.epoch > old.epoch && (accepts_loss || replaces_data);
-    new.sync
-        .is_on()
-        .then(|| old.lossless_since.filter(|_| !may_lose).unwrap_or(new.reserved))
+    if !new.sync.is_on() {
+        return None;
+    }
+    match old.lossless_since {
+        Some(since) if !may_lose => Some(since),
+        _ => Some(new.reserved),
+    }
 }
 
 fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
@@ -530,10 +534,10 @@ fn adopt_upstream(
     system_id: u64,
     timeline: Timeline,
 ) -> Result<(), Refusal> {
-    let leader = state.primacy.holder().filter(|_| state.primacy.is_standby());
-    let leader = leader
-        .cloned()
-        .ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
+    let leader = match state.primacy.holder() {
+        Some(holder) if state.primacy.is_standby() => holder.clone(),
+        _ => return Err(refusal!("this cluster is not a standby cluster")),
+    };
     supersede(state, system_id, timeline);
     state.abandoned.clear();
     state.handover.role = ClusterRole::Standby;

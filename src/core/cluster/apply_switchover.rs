@@ -106,10 +106,9 @@ pub(super) fn follow_up(old: &State, new: &mut State, act: &Act) {
 /// Keeps the reason of a command that ends a switchover without a promotion, for the operator who waits for it.
 pub(super) fn record_cancellation(old: &State, new: &mut State, command: &Command) {
     let cancels = matches!(command.act, Act::CancelSwitchover { .. } | Act::Restart { .. });
-    if let Some(ended) = old
-        .switchover
-        .as_ref()
-        .filter(|_| cancels && new.switchover.is_none())
+    if cancels
+        && new.switchover.is_none()
+        && let Some(ended) = &old.switchover
     {
         new.canceled_switchover = Some((ended.asked, command.reason.clone()));
     }

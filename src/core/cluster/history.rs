@@ -188,13 +188,13 @@ fn synchronous_commit(config: &str) -> String {
 }
 
 fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> {
-    let (from, _) = old
-        .primacy
-        .last()
-        .filter(|_| new.epoch > old.epoch && new.primacy.held().is_some())?;
-    let (origin, _) = new.primacy.origin().filter(|_| !new.primacy.is_standby())?;
+    if new.epoch <= old.epoch || new.primacy.held().is_none() || new.primacy.is_standby() {
+        return None;
+    }
+    let (from, _) = old.primacy.last()?;
+    let (origin, _) = new.primacy.origin()?;
     let begun = old.switchover.as_ref().filter(|asked| asked.under_way.is_some());
-    let requested = old.switchover_cause.as_ref().filter(|_| begun.is_some());
+    let requested = begun.and(old.switchover_cause.as_ref());
     let fence = old.events.last().filter(|event| event.member.is_none());
     let is_procedure = matches!(
         command.act,

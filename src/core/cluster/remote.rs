@@ -37,13 +37,13 @@ impl FromStr for ClusterId {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let id = u32::from_str_radix(text, 16).ok().filter(|_| text.len() == 8);
-        id.map(Self).ok_or_else(|| {
-            refusal!(
+        match u32::from_str_radix(text, 16) {
+            Ok(id) if text.len() == 8 => Ok(Self(id)),
+            _ => Err(refusal!(
                 Invalid,
                 "invalid cluster ID {text:?}. Hint: `matriarch site list` shows the IDs"
-            )
-        })
+            )),
+        }
     }
 }
 

@@ -125,7 +125,9 @@ impl BackupConfig {
 
     /// The repositories that are used. The only one cannot be detached.
     pub fn attached(&self, detached: Option<Repo>) -> Vec<Repo> {
-        let detached = detached.filter(|_| self.second.is_some());
+        if self.second.is_none() {
+            return self.repos().collect();
+        }
         self.repos().filter(|repo| Some(*repo) != detached).collect()
     }
 
@@ -150,9 +152,10 @@ impl BackupConfig {
 
     /// The directory of a repository that is in the local file system.
     pub fn directory(&self, repo: Repo) -> Option<&str> {
-        let kind = self.option(repo, "type").unwrap_or("posix");
-        self.option(repo, "path")
-            .filter(|_| ["posix", "cifs"].contains(&kind))
+        match self.option(repo, "type") {
+            None | Some("posix" | "cifs") => self.option(repo, "path"),
+            Some(_) => None,
+        }
     }
 
     /// The retention that the operator has chosen for a repository.
@@ -206,9 +209,9 @@ impl BackupConfig {
 
     /// The generated configuration file for all repositories that are used, or for one alone.
     pub fn file(&self, only: Option<Repo>) -> PathBuf {
-        match only.filter(|_| self.second.is_some()) {
-            Some(repo) => self.dir.join(format!("{repo}.conf")),
-            None => self.dir.join("pgbackrest.conf"),
+        match only {
+            Some(repo) if self.second.is_some() => self.dir.join(format!("{repo}.conf")),
+            _ => self.dir.join("pgbackrest.conf"),
         }
     }
 

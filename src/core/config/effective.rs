@@ -66,7 +66,9 @@ impl Effective {
         self.recovery.retain(|name, value| keep(name, value));
         self.command_line.retain_mut(|(name, value)| keep(name, value));
         for (name, before) in refused {
-            if let Some(before) = before.as_ref().filter(|_| !self.recovery.contains_key(name)) {
+            if let Some(before) = before
+                && !self.recovery.contains_key(name)
+            {
                 self.parameters.insert(name.clone(), before.clone());
             }
         }
@@ -167,11 +169,17 @@ pub fn effective(config: &PostgresConfig, scope: &str, settings: &Settings, serv
     if settings.is_detached() || config.backup.as_ref().is_some_and(|it| it.is_suspended(settings)) {
         super::backup::suspend_archiving(&mut parameters, server_major);
     }
+    // If the operator names a file, it is not managed here.
+    let managed = |file: &str, lines| {
+        if parameters.contains_key(file) {
+            None
+        } else {
+            lines
+        }
+    };
     Effective {
-        // If the operator names a file, it is not managed here.
-        pg_hba: lines(&config.pg_hba, &dynamic.pg_hba).filter(|_| !parameters.contains_key("hba_file")),
-        pg_ident: lines(&config.pg_ident, &dynamic.pg_ident)
-            .filter(|_| !parameters.contains_key("ident_file")),
+        pg_hba: managed("hba_file", lines(&config.pg_hba, &dynamic.pg_hba)),
+        pg_ident: managed("ident_file", lines(&config.pg_ident, &dynamic.pg_ident)),
         parameters,
         command_line,
         recovery,

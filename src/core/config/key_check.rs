@@ -117,7 +117,7 @@ fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
     }
     let known = keys::children(path);
     let near = nearest(name, known.iter().copied());
-    let home = other_section(name).filter(|_| near.is_none());
+    let home = if near.is_none() { other_section(name) } else { None };
     // Other programs store their settings in the dynamic configuration, each in a mapping of its own.
     let is_foreign = near.is_none() && path == DCS && matches!(node.value, Value::Map(_));
     let message = match (near.or_else(|| shortened(name, &known)), home) {
@@ -171,5 +171,8 @@ fn other_section(name: &str) -> Option<String> {
     let suffix = format!(".{name}");
     let used = keys::starting_with("").filter(|(_, key)| key.support == Support::Used);
     let mut homes = used.filter_map(|(path, _)| path.strip_suffix(&suffix).map(str::to_owned));
-    homes.next().filter(|_| homes.next().is_none())
+    match (homes.next(), homes.next()) {
+        (Some(only), None) => Some(only),
+        _ => None,
+    }
 }

@@ -196,7 +196,10 @@ fn parse_layout(field: LogField, layout: &str) -> Option<LogPiece> {
         left: flags.contains('-'),
         zeros: flags.contains('0'),
         // For a number, the precision is a count of digits and does not truncate it.
-        precision: precision.filter(|_| !matches!(field, LogField::Created | LogField::Milliseconds)),
+        precision: match field {
+            LogField::Created | LogField::Milliseconds => None,
+            _ => precision,
+        },
     })
 }
 

@@ -18,8 +18,9 @@ pub(super) fn permanent_slots(reader: &mut Reader) -> BTreeMap<String, Permanent
     let mut slots = BTreeMap::new();
     // Unlike other keys, the slots under the old names are added to those under the new one.
     for path in std::iter::once(PATH.to_owned()).chain(keys::old_names(PATH)) {
-        let Some(node) = reader.node(&path).filter(|_| reader.has(&path)) else {
-            continue;
+        let node = match reader.node(&path) {
+            Some(node) if reader.has(&path) => node,
+            _ => continue,
         };
         // Templates write an empty list where they have no slots.
         if !matches!(&node.value, Value::Map(_))

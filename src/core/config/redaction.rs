@@ -145,8 +145,10 @@ pub(super) fn reveal(change: &mut Json, stored: Option<&Json>, path: &str) -> Re
             if hidden.len() != masked.len() {
                 hidden.retain(|old| plain.iter().all(|item| **item != **old));
             }
-            let is_complete = hidden.len() == masked.len();
-            let mut hidden = hidden.into_iter().filter(|_| is_complete);
+            if hidden.len() != masked.len() {
+                hidden.clear();
+            }
+            let mut hidden = hidden.into_iter();
             masked
                 .into_iter()
                 .try_for_each(|item| reveal(item, hidden.next(), path))

@@ -50,7 +50,10 @@ pub fn check_delays(
         let shared = &settings.postgresql;
         let is_delayed = delayed.contains(&info.name)
             || delays_replay([&shared.recovery_conf, &shared.parameters]) == Some(true);
-        delay_conflict(&info.name, &info.tags, settings).filter(|_| is_delayed)
+        if !is_delayed {
+            return None;
+        }
+        delay_conflict(&info.name, &info.tags, settings)
     };
     let members = state.members.values();
     let mut fresh = members
@@ -62,12 +65,13 @@ pub fn check_delays(
 
 /// Information for the operator about a valid configuration: what it guarantees, and its [`risks`].
 pub fn notes(config: &Config) -> Vec<String> {
-    let guarantees = [synchronous_note(config), site_note(config).map(str::to_owned)];
-    let guarantees = guarantees
-        .into_iter()
-        .flatten()
-        .filter(|_| config.bootstrap.allow);
-    guarantees.chain(risks(config)).collect()
+    let mut notes = Vec::new();
+    if config.bootstrap.allow {
+        notes.extend(synchronous_note(config));
+        notes.extend(site_note(config).map(str::to_owned));
+    }
+    notes.extend(risks(config));
+    notes
 }
 
 /// What the operator may not expect of a valid configuration.

@@ -131,9 +131,8 @@ impl Server {
         let before = if self.restores { self.segment } else { 0 };
         let oldest = self.oldest.min(self.first_segment());
         let lsn = Lsn(oldest.0.saturating_sub(before).max(self.segment));
-        if let Some(known) = before_demotion
-            .and_then(|known| self.resolve(known))
-            .filter(|_| self.restores)
+        if self.restores
+            && let Some(known) = before_demotion.and_then(|known| self.resolve(known))
         {
             return WalEnd {
                 lsn: known.lsn.max(lsn),
@@ -147,12 +146,12 @@ impl Server {
         let skips = |(before, after): &(Timeline, Timeline)| {
             after.0.saturating_sub(before.0) > super::rules::FOREIGN_TIMELINES
         };
-        let first_switch = numbers()
-            .zip(numbers().skip(1))
-            .find(skips)
-            .filter(|_| self.restores);
+        let latest = match numbers().zip(numbers().skip(1)).find(skips) {
+            Some((before_switch, _)) if self.restores => before_switch,
+            _ => parent,
+        };
         WalEnd {
-            timeline: timeline.min(first_switch.map_or(parent, |(before, _)| before)),
+            timeline: timeline.min(latest),
             lsn,
         }
     }
@@ -371,7 +370,9 @@ impl ArchiveKeeper {
     /// The problems that a primary reports. `limit`: how many bytes of WAL the members retain.
     pub fn warnings(&self, server: &Server, limit: u64) -> Vec<String> {
         let mut all = self.backlog.warnings(server);
-        if let Some(foreign) = self.foreign.filter(|_| !self.backlog.collides) {
+        if let Some(foreign) = self.foreign
+            && !self.backlog.collides
+        {
             all.push(format!(
                 "the WAL archive holds timeline {foreign} of another server, and a restore to the latest timeline would follow it \
                  instead of timeline {}. Hint: run `matriarch switchover`, and set archive_mode=off on servers restored from backups",

@@ -235,7 +235,9 @@ fn check_eligibility<'a>(
     {
         return Err(refusal!("{why}"));
     }
-    if let Some(why) = super::collation::mismatch(view.state, name).filter(|_| checks != Checks::Essential) {
+    if checks != Checks::Essential
+        && let Some(why) = super::collation::mismatch(view.state, name)
+    {
         return Err(refusal!("{why}"));
     }
     let received = view.fresh(name).ok_or_else(|| refusal!("it is unreachable"))?;

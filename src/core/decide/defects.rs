@@ -32,14 +32,14 @@ pub fn defects(report: &Report, primary: Option<&Report>) -> Vec<(Defect, String
             format!("its PostgreSQL could not be started again: {why}"),
         )
     }));
-    let why = why_not_archiving(report);
-    let why = why.filter(|_| other.is_some_and(|it| it.archiving() == Some(Archiving::On)));
-    found.extend(why.map(|why| {
-        (
+    if other.is_some_and(|it| it.archiving() == Some(Archiving::On))
+        && let Some(why) = why_not_archiving(report)
+    {
+        found.push((
             Defect::CannotArchive,
             format!("as primary it would not archive WAL, because {why}"),
-        )
-    }));
+        ));
+    }
     let obstacle = own.installation().and_then(|it| it.promotion_error.clone());
     let is_read_only = own.is_read_only() && other.is_some_and(|it| !it.is_read_only());
     let why = obstacle.or(is_read_only.then(|| "default_transaction_read_only is on there".to_owned()));
@@ -94,11 +94,11 @@ pub(super) fn worst(view: &View<'_>, name: &MemberName) -> Option<Defect> {
     let archives = |received: &ReceivedReport| received.report.monitoring.archiving() == Some(Archiving::On);
     let is_expected =
         primary.is_none_or(|it| it.monitoring.archiving().is_none()) && view.reports.values().any(archives);
-    let cannot_archive = why_not_archiving(report(name)?).filter(|_| is_expected);
+    let cannot_archive = is_expected && why_not_archiving(report(name)?).is_some();
     defects(report(name)?, primary)
         .into_iter()
         .map(|(defect, _)| defect)
-        .chain(cannot_archive.map(|_| Defect::CannotArchive))
+        .chain(cannot_archive.then_some(Defect::CannotArchive))
         .max()
 }
 

@@ -97,7 +97,9 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
     if !may_begin(view) {
         return None;
     }
-    if let Some(why) = withheld(view).filter(|_| is_provable(view)) {
+    if let Some(why) = withheld(view)
+        && is_provable(view)
+    {
         return wait(format!("primary {name} is unavailable; {why}"));
     }
     let missing = missing(view, |name, copy| running_copy(view, name, copy));
@@ -428,8 +430,8 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     let order = |name: &MemberName| (Some(name) != preferred, super::defects::worst(view, name));
     if let Some(best) = best.min_by_key(|candidate| order(&candidate.member.info.name)) {
         let name = &best.member.info.name;
-        if let Some(awaited) =
-            awaited_at_preferred_site(view, epoch).filter(|_| !sites::is_preferred(view, name))
+        if let Some(awaited) = awaited_at_preferred_site(view, epoch)
+            && !sites::is_preferred(view, name)
         {
             return wait(format!(
                 "waiting for the WAL position of {awaited}, which is at the preferred site"

@@ -49,8 +49,10 @@ pub(super) fn became_fit(view: &View<'_>) -> Option<Verdict> {
     let (holder, _) = view.state.primacy.held()?;
     // In failsafe mode the primary asks the members that it knows: no other one may ever be promoted.
     let known = view.fresh(holder).map(|received| received.report.revision);
-    let knows_all = !view.settings.failsafe_mode || known >= Some(view.state.revision);
-    let member = view.state.members.values().filter(|_| knows_all).find(|member| {
+    if view.settings.failsafe_mode && known < Some(view.state.revision) {
+        return None;
+    }
+    let member = view.state.members.values().find(|member| {
         let name = &member.info.name;
         member.fitness != Fitness::Fit && (name == holder || is_follower(view, name, epoch))
     })?;

@@ -18,8 +18,10 @@ pub fn longest<'a>(end: Lsn, reports: impl IntoIterator<Item = &'a Report>) -> O
         let server = report.postgres.as_ref()?;
         let on_disk = [report.promise.map(|promise| promise.end), server.wal_end];
         let complete = on_disk.into_iter().flatten().map(|end| end.lsn).max();
-        let received = server.received.filter(|received| possible.contains(&received.0));
-        received.filter(|_| complete.max(server.replayed) <= Some(end))
+        if complete.max(server.replayed) > Some(end) {
+            return None;
+        }
+        server.received.filter(|received| possible.contains(&received.0))
     };
     reports.into_iter().filter_map(fragment).max()
 }

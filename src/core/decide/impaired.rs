@@ -112,7 +112,11 @@ fn impairment(view: &View<'_>) -> Option<Impairment> {
             detail: "its standbys reach each other, but not its PostgreSQL".to_owned(),
         });
     }
-    let problem = own.or(client_link.filter(|_| tests.has_primary_vip))?;
+    let problem = match own {
+        Some(problem) => problem,
+        None if tests.has_primary_vip => client_link?,
+        None => return None,
+    };
     Some(Impairment {
         test: problem.test,
         detail: problem.detail.clone(),

@@ -37,9 +37,10 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
 /// agreed state, such as the synchronous set.
 pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
     let ending = matches!(view.state.pause, Pause::Ending { .. });
-    let received = view
-        .holding()
-        .filter(|_| ending && fence::unavailable_holder(view).is_none())?;
+    if !ending || fence::unavailable_holder(view).is_some() {
+        return None;
+    }
+    let received = view.holding()?;
     wait(format!(
         "waiting for primary {} to confirm the end of the pause",
         received.report.member()

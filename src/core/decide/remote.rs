@@ -25,10 +25,11 @@ pub fn leader_alias(name: &MemberName, server: &Endpoint) -> String {
 
 /// The address in a [`leader_alias`]. Only the replication user may name one, because its password is sent there.
 pub fn follower(sender: &WalSender, replication_user: &str) -> Option<Endpoint> {
+    if sender.usename != replication_user {
+        return None;
+    }
     let (_, address) = sender.application_name.strip_suffix(SUFFIX)?.rsplit_once('@')?;
-    let (host, port) = address
-        .rsplit_once(':')
-        .filter(|_| sender.usename == replication_user)?;
+    let (host, port) = address.rsplit_once(':')?;
     let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty());
     Some(Endpoint {
         host: host.or(sender.client_addr.as_deref())?.to_owned(),

@@ -54,7 +54,10 @@ pub(super) fn is_preferred(view: &View<'_>, name: &MemberName) -> bool {
 pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
     let state = view.state;
     let period_ms = view.settings.failback_after_ms;
-    let site = view.settings.preferred_site.as_ref().filter(|_| period_ms > 0)?;
+    if period_ms == 0 {
+        return None;
+    }
+    let site = view.settings.preferred_site.as_ref()?;
     let primary = healthy_epoch(view).and(view.holding())?;
     let is_idle = state.switchover.is_none()
         && !state.pause.is_on()

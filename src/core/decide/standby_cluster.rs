@@ -101,10 +101,11 @@ pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Opti
     let act = Act::LeadStandbyCluster {
         member: member.clone(),
         epoch: view.state.epoch.next(),
-        end: stopped
-            .or(on_disk)
-            .or_else(|| wal_check::min_wal(view, member))
-            .filter(|_| is_demotion),
+        end: if is_demotion {
+            stopped.or(on_disk).or_else(|| wal_check::min_wal(view, member))
+        } else {
+            None
+        },
     };
     propose(act, reason)
 }

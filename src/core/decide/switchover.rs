@@ -365,7 +365,7 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     let is_stuck = view
         .holding()
         .is_some_and(|received| super::impaired::is_stuck(&received.report));
-    if let Some(epoch) = healthy_epoch(view).filter(|_| !is_stuck) {
+    if !is_stuck && let Some(epoch) = healthy_epoch(view) {
         // No primary writes while it catches up, so it must be close and streaming.
         let cut_off = !view
             .fresh(to)

@@ -315,12 +315,12 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
     }
     let quorum = choose_quorum(view, winner, copy, is_eligible);
     let is_too_small =
-        quorum.members.is_empty() || view.settings.crosses_sites() && !sites::crosses(view.state, &quorum);
-    match stopped_for(view, winner).filter(|_| is_too_small) {
-        Some(former) => choose_quorum(view, winner, copy, |member, received, counts| {
+        quorum.members.is_empty() || (view.settings.crosses_sites() && !sites::crosses(view.state, &quorum));
+    match stopped_for(view, winner) {
+        Some(former) if is_too_small => choose_quorum(view, winner, copy, |member, received, counts| {
             member.info.name == *former || is_eligible(member, received, counts)
         }),
-        None => quorum,
+        _ => quorum,
     }
 }
 

@@ -137,9 +137,10 @@ impl View<'_> {
     /// Whether the holder's report is late, it could be fenced for that, and no lease has expired yet. The leader
     /// then finds out whether its PostgreSQL still serves.
     pub fn is_holder_late(&self) -> bool {
-        let fences = fence::may_fence_early(self.state);
-        let held = self.state.primacy.held().filter(|_| fences);
-        held.is_some_and(|(name, _)| {
+        if !fence::may_fence_early(self.state) {
+            return false;
+        }
+        self.state.primacy.held().is_some_and(|(name, _)| {
             let received_at = self.reports.get(name).map_or(Moment(0), |received| received.at);
             let since = received_at.max(self.lead_since).max(self.held_since);
             self.now.since(since) >= self.max_report_age_ms() && self.now < self.leases_expire_at()
@@ -183,7 +184,7 @@ impl View<'_> {
         let has_lost_wal = matches!(status, Some(crate::cluster::WalStatus::Lost { .. }));
         match &received.report.epoch_claim {
             EpochClaim::Ended { epoch, end, why } if *epoch == held => {
-                Some((received, end.filter(|_| !has_lost_wal), why))
+                Some((received, if has_lost_wal { None } else { *end }, why))
             }
             _ => None,
         }
@@ -206,7 +207,10 @@ impl View<'_> {
     /// The holder, if it is neither silent nor overruled, and has not ended its epoch.
     pub fn holding(&self) -> Option<&ReceivedReport> {
         let (name, held) = self.state.primacy.held()?;
-        let received = self.fresh(name).filter(|_| !self.is_overruled())?;
+        let received = self.fresh(name)?;
+        if self.is_overruled() {
+            return None;
+        }
         matches!(received.report.epoch_claim, EpochClaim::Holding { epoch } if epoch == held)
             .then_some(received)
     }

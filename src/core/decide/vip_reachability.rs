@@ -74,7 +74,9 @@ impl Reachability {
 
     /// No member reports the address. A confirmed failure remains, because an election uses it.
     pub fn interrupt(&mut self) {
-        self.failing.take_if(|_| self.failure.is_none());
+        if self.failure.is_none() {
+            self.failing = None;
+        }
     }
 
     /// Whether the last attempt has failed.

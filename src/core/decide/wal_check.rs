@@ -271,7 +271,10 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
                 "waiting for {name} to report the end of its WAL, to compare it with that of {holder}"
             ));
         }
-        let end = end.filter(|_| is_cold)?;
+        if !is_cold {
+            return None;
+        }
+        let end = end?;
         let reason = format!(
             "{name} has not reported the end of its WAL; that of {holder} ends at {}",
             end.lsn
@@ -329,10 +332,11 @@ fn is_proven_without(view: &View<'_>, holder: &MemberName) -> bool {
 /// The last holder, if it has been a primary on the current timeline.
 fn confirmed_primary<'a>(view: &View<'a>) -> Option<&'a Member> {
     let state = view.state;
+    if !state.is_confirmed() || state.primacy.is_standby() {
+        return None;
+    }
     let (name, _) = state.primacy.last()?;
-    state
-        .member(name)
-        .filter(|_| state.is_confirmed() && !state.primacy.is_standby())
+    state.member(name)
 }
 
 fn has_ended(view: &View<'_>, holder: &ReceivedReport) -> bool {
@@ -344,7 +348,11 @@ fn has_ended(view: &View<'_>, holder: &ReceivedReport) -> bool {
 fn final_end(view: &View<'_>, holder: &ReceivedReport) -> Option<WalEnd> {
     let read = own_postgres(view, holder)?.wal_end;
     let is_claimed = matches!(holder.report.epoch_claim, EpochClaim::Ended { end, .. } if end == read);
-    read.filter(|_| is_claimed && has_ended(view, holder))
+    if is_claimed && has_ended(view, holder) {
+        read
+    } else {
+        None
+    }
 }
 
 /// The members that hold data, except one.

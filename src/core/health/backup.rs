@@ -35,10 +35,11 @@ pub struct BackupHealth {
 
 /// What the primary has read from the repositories.
 fn statuses<'a>(evidence: &Evidence<'a>) -> Vec<&'a RepositoryStatus> {
-    let primary = evidence
+    if evidence.facts.state.primacy.is_standby() {
+        return Vec::new();
+    }
+    let all = evidence
         .leader()
-        .filter(|_| !evidence.facts.state.primacy.is_standby());
-    let all = primary
         .into_iter()
         .flat_map(|report| report.monitoring.repositories());
     all.map(|status| &**status).collect()
@@ -93,11 +94,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             ..Condition::new(Code::BackupSuspended, text)
         });
     }
-    if let Some(repo) = settings
-        .postgresql
-        .shared
-        .detached_repo
-        .filter(|_| !all.is_empty())
+    if let Some(repo) = settings.postgresql.shared.detached_repo
+        && !all.is_empty()
     {
         let text = if all.iter().any(|status| status.repo == repo) {
             format!(
@@ -169,7 +167,7 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
     let mut add = |code, text: String| found.push(Condition::new(code, text));
     let last = state.procedures.iter().rev().find_map(|procedure| {
         let is_own = matches!(&procedure.work, Work::Backup(it) if it.repo == status.repo && it.label.as_deref() != Some(""));
-        procedure.outcome.as_ref().filter(|_| is_own)
+        if is_own { procedure.outcome.as_ref() } else { None }
     });
     if let Some((newest, others)) = status.damaged.split_last() {
         let more =
@@ -211,13 +209,14 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
         ),
         None => {}
     }
-    let Some(now_ms) = status.read_ms.filter(|_| status.error.is_none()) else {
-        return found.extend(
-            status
-                .error
-                .is_none()
-                .then(|| Condition::new(Code::NotMeasured, "the backup repository has not been read yet")),
-        );
+    if status.error.is_some() {
+        return;
+    }
+    let Some(now_ms) = status.read_ms else {
+        return found.push(Condition::new(
+            Code::NotMeasured,
+            "the backup repository has not been read yet",
+        ));
     };
     // One period may pass before the next run begins, and that run needs time too.
     let is_overdue = |at_ms: u64, interval_ms: u64| {
@@ -275,7 +274,10 @@ fn check_contents(state: &State, status: &RepositoryStatus, found: &mut Vec<Cond
 pub(super) fn summary(evidence: &Evidence<'_>) -> Option<BackupHealth> {
     let all = statuses(evidence);
     let tested = |status: &RepositoryStatus| evidence.facts.state.backups_in(status.repo).tested;
-    let window = |status: &RepositoryStatus| status.recoverable_from_ms.filter(|_| status.gap.is_none());
+    let window = |status: &RepositoryStatus| match status.gap {
+        None => status.recoverable_from_ms,
+        Some(_) => None,
+    };
     let each = |text: &dyn Fn(&RepositoryStatus) -> String| {
         Vec::from_iter(all.iter().map(|status| prefix(evidence, status) + &text(status))).join(" | ")
     };

@@ -154,7 +154,9 @@ pub(super) fn predict_time(
     const SLOW_MS: u64 = 5_000;
     const LARGE: u64 = 256 << 20;
     let state = &evidence.facts.state;
-    evidence.leader().filter(|_| !state.primacy.is_standby())?;
+    if evidence.leader().is_none() || state.primacy.is_standby() {
+        return None;
+    }
     let successors = evidence
         .standbys()
         .filter(|(report, _)| state.member(report.member()).is_some_and(is_promotable));
@@ -295,13 +297,15 @@ pub(super) fn summary(outages: &Outages, doubt: Option<&Condition>) -> String {
         .filter(|(_, why)| why.is_some())
         .map(|(name, _)| name)
         .collect();
-    match doubt.filter(|_| fatal.is_empty()) {
+    if !fatal.is_empty() {
+        return format!("would be unavailable after a failure of: {}", list(fatal));
+    }
+    match doubt {
         Some(condition) => format!(
             "cannot be relied on until {} is resolved",
             condition.code.as_str()
         ),
-        None if fatal.is_empty() => "remains available if any one member fails".to_owned(),
-        None => format!("would be unavailable after a failure of: {}", list(fatal)),
+        None => "remains available if any one member fails".to_owned(),
     }
 }
 

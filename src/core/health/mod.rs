@@ -268,7 +268,10 @@ impl<'a> Evidence<'a> {
 
     /// The report of the primary, or of the standby leader.
     fn leader(&self) -> Option<&'a Report> {
-        let holder = self.facts.state.primacy.holder().filter(|_| self.is_current)?;
+        if !self.is_current {
+            return None;
+        }
+        let holder = self.facts.state.primacy.holder()?;
         self.reports.get(holder).copied()
     }
 
@@ -314,9 +317,10 @@ impl<'a> Evidence<'a> {
             (None, None) if self.is_current => "unreachable",
             (None, None) => "unknown",
         };
-        let replayed = postgres
-            .and_then(|postgres| postgres.replayed)
-            .filter(|_| !is_holder);
+        let replayed = match postgres {
+            Some(postgres) if !is_holder => postgres.replayed,
+            _ => None,
+        };
         let volumes = report
             .and_then(measurements)
             .into_iter()
@@ -385,11 +389,11 @@ fn missing_measurement(report: &Report) -> Option<(Condition, Topic)> {
         _ => Some("its PostgreSQL has not been checked since its start"),
     };
     let text = measured.error.as_deref().or(other)?;
-    let topic = measured.error_topic.filter(|_| other.is_none());
-    Some((
-        Condition::new(Code::NotMeasured, text),
-        topic.unwrap_or(Topic::All),
-    ))
+    let topic = match measured.error_topic {
+        Some(topic) if other.is_none() => topic,
+        _ => Topic::All,
+    };
+    Some((Condition::new(Code::NotMeasured, text), topic))
 }
 
 /// `a, b, c`.

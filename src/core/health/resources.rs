@@ -238,9 +238,8 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
         }));
     }
     let parameters = |report| server(report)?.parameters.as_ref();
-    if let Some((own, other)) = parameters(report)
-        .zip(parameters(leader))
-        .filter(|_| report.info.tags.allow_promotion())
+    if report.info.tags.allow_promotion()
+        && let Some((own, other)) = parameters(report).zip(parameters(leader))
     {
         found.extend(own.differences(other).take(MAX_DIFFERENCES).map(|(key, [own, other])| {
             let text = format!("{key} differs between this member ({own}) and {name} ({other}), so a failover changes it. Hint: remove that setting, and use `matriarch edit-config` or the node files instead");

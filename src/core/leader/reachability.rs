@@ -83,8 +83,11 @@ impl ReachabilityCheck {
 
     /// The voter that should lead.
     pub(super) fn successor(&self, silent_holder: &SilentHolder) -> Option<u64> {
-        let mut successors = self.reaching.iter().filter(|_| silent_holder.is_overdue);
-        successors
+        if !silent_holder.is_overdue {
+            return None;
+        }
+        self.reaching
+            .iter()
             .find(|(_, (first, last))| last.since(*first) > silent_holder.max_report_age_ms)
             .map(|(voter, _)| *voter)
     }

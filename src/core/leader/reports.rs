@@ -164,9 +164,9 @@ impl Inner {
             .filter(|(holder, _)| *holder == report.member());
         let Some((holder, epoch)) = holder else { return };
         // No standby can stream from a server that is starting, so their timeout counts from its end.
-        let run = |report: &Report| {
-            let postgres = report.postgres.as_ref().filter(|_| leads(state, report, epoch));
-            postgres.map(|postgres| postgres.postmaster_start_time.clone())
+        let run = |report: &Report| match &report.postgres {
+            Some(postgres) if leads(state, report, epoch) => Some(postgres.postmaster_start_time.clone()),
+            _ => None,
         };
         if run(report).is_some()
             && self

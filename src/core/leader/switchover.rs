@@ -258,26 +258,16 @@ fn begin_now(
             "{action} is not possible: clients might not reach {to}. Hint: see `matriarch status`; `matriarch failover` proceeds anyway"
         ));
     }
-    let to = match to.as_ref().filter(|_| failover) {
-        None => choose_candidate(view, to.as_ref()).map_err(|not_ready| {
-            if not_ready.lacks_slots {
-                let text = format!(
-                    "{action} is not possible: {}. Hint: try again when the slot's consumer has advanced, or restart that standby; \
-                     `matriarch failover` proceeds, but loses the slot. See \"A standby lacks a logical slot\" in the runbook",
-                    not_ready.why
-                );
-                return not_possible(text, not_ready.is_temporary);
-            }
-            tracing::info!("{action}: {}", not_ready.why);
-            none_good(not_ready.is_temporary)
-        })?,
-        Some(to) => {
+    let to = match &to {
+        Some(to) if failover => {
             let is_nearly_ready = candidate::is_nearly_ready(view, to);
             if let Err(why) = candidate::named(view, to) {
                 tracing::info!("{action} to {to}: {why}");
                 return Err(none_good(is_nearly_ready));
             }
-            if let Some(why) = data_loss_risk(view, to).filter(|_| !request.accept_data_loss) {
+            if !request.accept_data_loss
+                && let Some(why) = data_loss_risk(view, to)
+            {
                 let is_temporary = view.holding().is_some() && is_nearly_ready;
                 return Err(Refusal {
                     status: if is_temporary { ResultCode::NotCaughtUp } else { ResultCode::DataLoss },
@@ -289,6 +279,18 @@ fn begin_now(
             }
             to.clone()
         }
+        _ => choose_candidate(view, to.as_ref()).map_err(|not_ready| {
+            if not_ready.lacks_slots {
+                let text = format!(
+                    "{action} is not possible: {}. Hint: try again when the slot's consumer has advanced, or restart that standby; \
+                     `matriarch failover` proceeds, but loses the slot. See \"A standby lacks a logical slot\" in the runbook",
+                    not_ready.why
+                );
+                return not_possible(text, not_ready.is_temporary);
+            }
+            tracing::info!("{action}: {}", not_ready.why);
+            none_good(not_ready.is_temporary)
+        })?,
     };
     Ok(SwitchoverUnderWay { epoch, to })
 }

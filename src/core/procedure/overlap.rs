@@ -13,11 +13,10 @@ pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), 
     if let Some(other) = state.running().find(conflicts) {
         return Err(conflict(other));
     }
-    match state
-        .switchover
-        .as_ref()
-        .filter(|_| !new.may_overlap(Activity::Switchover))
-    {
+    if new.may_overlap(Activity::Switchover) {
+        return Ok(());
+    }
+    match &state.switchover {
         None => Ok(()),
         Some(switchover) if switchover.under_way.is_some() => {
             Err(refusal!(Conflict, "a {} is in progress", switchover.word()))

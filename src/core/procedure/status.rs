@@ -128,10 +128,11 @@ impl Procedures {
 impl ProcedureStatus {
     /// Why the last cutover or rollback of a running procedure did not complete.
     pub fn setback(&self) -> Option<&String> {
+        if self.has_ended() {
+            return None;
+        }
         let of_upgrade = self.upgrade.as_ref().and_then(|upgrade| upgrade.error.as_ref());
-        of_upgrade
-            .or(self.restore.as_ref().and_then(|restore| restore.error.as_ref()))
-            .filter(|_| !self.has_ended())
+        of_upgrade.or(self.restore.as_ref().and_then(|restore| restore.error.as_ref()))
     }
 
     /// Whether it has an outcome.
@@ -178,10 +179,13 @@ fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus 
         started_ms: Some(procedure.started_ms),
         description: describe(procedure),
         waits_for: waits_for.filter(|why| runs && !why.is_empty()).cloned(),
-        members: super::data_members(&facts.state)
-            .filter(|_| runs)
-            .map(|name| (name.clone(), progress(name)))
-            .collect(),
+        members: if runs {
+            super::data_members(&facts.state)
+                .map(|name| (name.clone(), progress(name)))
+                .collect()
+        } else {
+            BTreeMap::new()
+        },
         token: token(procedure, facts),
         restore: match &procedure.work {
             Work::Restore(restore) => Some(RestoreStatus {
@@ -214,11 +218,10 @@ fn token(procedure: &Procedure, facts: &Facts) -> Option<String> {
         procedure.work,
         Work::SiteSwitch(SiteSwitch::Demote | SiteSwitch::VerifyStandby)
     );
-    let token = state
-        .handover
-        .token
-        .filter(|_| is_demotion && !state.procedures.iter().any(is_later));
-    token.map(|token| token.to_string())
+    if !is_demotion || state.procedures.iter().any(is_later) {
+        return None;
+    }
+    state.handover.token.map(|token| token.to_string())
 }
 
 /// A switchover is listed while it is pending; its outcome is in the history.

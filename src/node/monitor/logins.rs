@@ -55,9 +55,11 @@ impl Check for ReplicationLogins {
                 self.failures
                     .confirm(errors.keys(), started, Facts::evidence_ms(&input.settings));
             self.due = clock::now().plus(if errors.is_empty() { SLOW_MS } else { RETRY_MS });
-            self.tested = situation.filter(|_| is_confirmed);
             if is_confirmed {
+                self.tested = situation;
                 self.confirmed = Some(errors);
+            } else {
+                self.tested = None;
             }
         }
         Ok(self.confirmed.clone())

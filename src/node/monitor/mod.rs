@@ -224,9 +224,10 @@ impl Input {
             is_paused: observed.state.pause.is_on(),
             config: observed.config.clone(),
             settings: observed.settings.clone(),
-            standby: ops
-                .filter(|_| observed.state.primacy.is_standby())
-                .map(|ops| ops.postgres.clone()),
+            standby: match ops {
+                Some(ops) if observed.state.primacy.is_standby() => Some(ops.postgres.clone()),
+                _ => None,
+            },
             server: ops.cloned().zip(probe.cloned()),
             postmaster,
             processes: [

@@ -146,7 +146,9 @@ impl VipReachability {
         );
         // No client needs the REST API, so its port counts only if nothing responds.
         let mut lost = &clients - &reached;
-        lost.extend(api.filter(|_| reached.is_empty()));
+        if reached.is_empty() {
+            lost.extend(api);
+        }
         let file = config.raft.data_dir.join(FILE);
         let known = tokio::task::spawn_blocking(move || {
             remember(&file, address, reached)
@@ -171,11 +173,10 @@ fn port_of(listen: &str) -> Option<u16> {
 /// The ports on which writers use the virtual IP.
 fn writer_ports(config: &Config) -> BTreeSet<u16> {
     let is_on_primary = config.vip.as_ref().is_none_or(|vip| vip.role == VipRole::Primary);
-    let server = config
-        .postgresql
-        .as_ref()
-        .filter(|_| is_on_primary)
-        .map(|section| section.listen.port);
+    let server = match &config.postgresql {
+        Some(section) if is_on_primary => Some(section.listen.port),
+        _ => None,
+    };
     let proxy = config.proxy.as_ref().and_then(|proxy| port_of(&proxy.rw));
     server.into_iter().chain(proxy).collect()
 }

@@ -27,19 +27,11 @@ pub(super) async fn bootstrap(
 ) -> OperationResult {
     let work = async {
         let settings = &wanted.settings;
-        let backup = ops.settings.config.bootstrap.restore.as_ref().filter(|_| create);
-        if let Some(backup) = backup {
+        if create && let Some(backup) = &ops.settings.config.bootstrap.restore {
             restore(&ops, backup, &wanted, progress).await?;
             check_timeline(&ops, others).await?;
             ops.configure_first(&wanted).await?;
-        } else if let Some(target) = ops
-            .settings
-            .config
-            .bootstrap
-            .from_backup
-            .as_ref()
-            .filter(|_| create)
-        {
+        } else if create && let Some(target) = &ops.settings.config.bootstrap.from_backup {
             progress.send_replace(Some("from the backup repository".to_owned()));
             let timeline = ops.settings.config.bootstrap.from_backup_timeline;
             let restored = Box::pin(ops.repository()?.restore_first(target, timeline)).await?;

@@ -57,7 +57,7 @@ pub(super) async fn sync_on_standby(ops: &PostgresOps, work: &SlotWork) -> Resul
     } else {
         (false, Vec::new())
     };
-    if let Some(postmaster) = ops.guard.watch().latest().postmaster.filter(|_| synchronizes) {
+    if synchronizes && let Some(postmaster) = ops.guard.watch().latest().postmaster {
         server.synchronize(postmaster).await?;
     }
     let (lingering, gone): (Vec<String>, Vec<String>) = work
@@ -285,7 +285,9 @@ async fn follow_logical(
     for (name, database) in &logical {
         let confirmed = theirs.get(name).and_then(|place| place.confirmed);
         let is_behind = |own: &SlotPlace| own.restart >= oldest && own.confirmed < confirmed;
-        if let Some(to) = confirmed.filter(|_| ours.get(name).is_some_and(is_behind)) {
+        if let Some(to) = confirmed
+            && ours.get(name).is_some_and(is_behind)
+        {
             problems.note(name, server.advance_logical(name, database, to).await);
         }
     }
@@ -321,7 +323,10 @@ async fn note_copies(
         let is_noted = problems
             .note(name, set_note(ops, name, slot, note).await)
             .is_some();
-        if let Some(note) = note.filter(|_| is_followed && is_noted) {
+        if is_followed
+            && is_noted
+            && let Some(note) = note
+        {
             notes.insert(name.clone(), note);
         }
     }
@@ -361,11 +366,14 @@ pub(super) async fn give_up_unproven(
             ours.extension_slots.is_some(),
         );
         let is_concerned = slot.logical.is_some() && !slot.is_temporary && (is_copy || slot.note.is_some());
+        if !is_concerned {
+            continue;
+        }
         let is_complete = slot.is_synced || files.is_marked(name);
         let objection = proof
             .objection(slot.note)
             .or((!is_complete).then_some("its copy is incomplete"));
-        let Some(why) = objection.filter(|_| is_concerned) else {
+        let Some(why) = objection else {
             continue;
         };
         report_loss(name, why);
@@ -494,9 +502,11 @@ async fn note_originals(ops: &PostgresOps, work: &SlotWork, own: &SlotListing, p
         let is_copied = is_listed || work.owners.is_unlisted(name, slot);
         // The directory of a logical slot may vanish until its creation has ended.
         let is_created = slot.logical.is_none() || slot.confirmed.is_some();
-        let note = own
-            .note_for(slot, &work.quorums, getrandom::u32().unwrap_or(0))
-            .filter(|_| is_copied && is_created);
+        let note = if is_copied && is_created {
+            own.note_for(slot, &work.quorums, getrandom::u32().unwrap_or(0))
+        } else {
+            None
+        };
         problems.note(name, set_note(ops, name, slot, note).await);
         if slot.logical.is_some() && note.is_some() {
             let usable = Vec::from_iter((!slot.is_invalid).then(|| name.clone()));
@@ -562,13 +572,12 @@ fn classify(
             xmin.zip(copy.catalog_xmin)
                 .is_some_and(|(xmin, own)| is_before(xmin, own))
         };
-        let since = known
-            .since
-            .get(name)
-            .copied()
-            .or(original.catalog_xmin)
-            .filter(|_| has_reached(kept));
-        if known.complete.contains(name) || has_reached(since) && !copy.is_ahead && !copy.is_active {
+        let since = if has_reached(kept) {
+            known.since.get(name).copied().or(original.catalog_xmin)
+        } else {
+            None
+        };
+        if known.complete.contains(name) || (has_reached(since) && !copy.is_ahead && !copy.is_active) {
             slots.complete.push(name.clone());
         } else if let Some(since) = since {
             slots.since.insert(name.clone(), since);

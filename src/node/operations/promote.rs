@@ -96,10 +96,11 @@ pub(super) async fn promote(
             server_slots.ensure(&slots).await?;
         }
         // Only commits that wait for standbys justify this delay.
-        let fragment = successors
-            .longest_fragment(received)
-            .filter(|_| wanted.names.is_some())
-            .or((!is_replayed).then_some(received));
+        let fragment = match successors.longest_fragment(received) {
+            Some(end) if wanted.names.is_some() => Some(end),
+            _ if is_replayed => None,
+            _ => Some(received),
+        };
         if let Some(end) = fragment
             && let Err(why) = ops.session.skip_incomplete_record(end).await
         {

@@ -56,13 +56,9 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
         .await
         .map_err(Failure::transient)??;
     let is_empty = matches!(found, DataDir::Absent | DataDir::Empty | DataDir::Incomplete(_));
-    if let Some(target) = source
-        .settings
-        .config
-        .bootstrap
-        .from_backup
-        .as_ref()
-        .filter(|_| founding && is_empty)
+    if founding
+        && is_empty
+        && let Some(target) = &source.settings.config.bootstrap.from_backup
     {
         let bootstrap = &source.settings.config.bootstrap;
         let read = Box::pin(

@@ -419,8 +419,13 @@ impl Subject {
         times.pause.push(seconds(resumed - stopped));
         times.redundancy.push(seconds(redundant.saturating_sub(since)));
         times.throughput.push(seconds(from - since));
-        let daemons = cluster.nodes.iter().filter(|_| !self.is_floor);
-        self.memory_kb = daemons.map(private_kb).fold(self.memory_kb, u64::max);
+        if !self.is_floor {
+            self.memory_kb = cluster
+                .nodes
+                .iter()
+                .map(private_kb)
+                .fold(self.memory_kb, u64::max);
+        }
     }
 }
 
@@ -469,8 +474,11 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
                         Axis::ColdStandby => kills,
                         _ => false,
                     };
+                    if is_skipped {
+                        continue;
+                    }
                     let times = &mut times[usize::from(kills)][usize::from(is_floor)];
-                    for _ in (0..arguments.trials).filter(|_| !is_skipped) {
+                    for _ in 0..arguments.trials {
                         subject.trial(*axis, kills, times).await;
                         eprintln!(
                             "{name}, crash: {kills}, floor: {is_floor}: pause {:.2?}, redundancy {:.2?}, expected {:.2?}",

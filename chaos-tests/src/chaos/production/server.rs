@@ -134,7 +134,10 @@ pub async fn await_primary(servers: &[Server]) -> Result<usize, Error> {
                 primaries.push(index);
             }
         }
-        Ok(primaries.first().copied().filter(|_| primaries.len() == 1))
+        match primaries[..] {
+            [only] => Ok(Some(only)),
+            _ => Ok(None),
+        }
     })
     .await
 }

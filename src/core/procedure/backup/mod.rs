@@ -103,11 +103,8 @@ pub(super) fn choose_repo(view: &View<'_>, named: Option<Repo>) -> Result<Repo, 
 fn start(view: &View<'_>, backup: Backup) -> Result<Proposal, Refusal> {
     let needs_backups =
         |other: &&crate::cluster::Procedure| matches!(other.work, Work::Restore(_) | Work::Upgrade(_));
-    if let Some(other) = view
-        .state
-        .running()
-        .find(needs_backups)
-        .filter(|_| backup.label.is_some())
+    if backup.label.is_some()
+        && let Some(other) = view.state.running().find(needs_backups)
     {
         return Err(super::overlap::conflict(other));
     }

@@ -53,7 +53,10 @@ pub fn due(
     }
     let backup = |is_full, reason| Some((BackupRequest::backup(is_full, Some(now.repo)), reason));
     let Some(newest) = catalog.usable().next_back() else {
-        return backup(true, "there is no usable backup").filter(|_| config.interval_ms > 0);
+        if config.interval_ms == 0 {
+            return None;
+        }
+        return backup(true, "there is no usable backup");
     };
     if config.interval_ms > 0 {
         let full = catalog.backups.iter().rfind(|backup| backup.is_full());
@@ -96,11 +99,10 @@ pub fn due(
         }
     }
     let record = state.backups_in(now.repo);
-    let tested_ms = record
-        .tested
-        .as_ref()
-        .filter(|_| record.test_failure.is_none())
-        .map_or(0, |tested| tested.at_ms);
+    let tested_ms = match &record.tested {
+        Some(tested) if record.test_failure.is_none() => tested.at_ms,
+        _ => 0,
+    };
     let is_due = is_old(tested_ms, config.test_interval_ms) && !is_testing(state);
     is_due.then(|| (BackupRequest::test(None, Some(now.repo)), TEST_REASON))
 }

@@ -70,9 +70,9 @@ pub(super) fn describe(restore: &Restore) -> String {
     } else {
         restore.plan.target.to_string()
     };
-    if let Some(attempt) = restore
-        .attempt
-        .filter(|_| !restore.is_rollback && mode != RestoreMode::Test)
+    if let Some(attempt) = restore.attempt
+        && !restore.is_rollback
+        && mode != RestoreMode::Test
     {
         what += &format!(" on timeline {}", attempt.source);
     }

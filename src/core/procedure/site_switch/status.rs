@@ -51,7 +51,7 @@ impl SiteStatus {
         let lag = leader.and_then(|leader| {
             let follows = leader.postgres.as_ref()?.is_streaming()
                 && Some(leader.upstream()?.end.timeline) == state.timeline();
-            leader.upstream_lag().filter(|_| follows)
+            if follows { leader.upstream_lag() } else { None }
         });
         let conflict = admit(state, Activity::SiteSwitch, None)
             .err()
@@ -72,10 +72,10 @@ impl SiteStatus {
                 .iter()
                 .any(|found| found.code == Code::ArchiveIncomplete)
         };
-        let archive = leader
-            .filter(|leader| !has_gap(leader))
-            .and_then(|leader| leader.archive)
-            .filter(|_| !state.primacy.is_standby());
+        let archive = match leader {
+            Some(leader) if !has_gap(leader) && !state.primacy.is_standby() => leader.archive,
+            _ => None,
+        };
         let pending = archive.filter(|archive| archive.complete.map(|end| end.timeline) < state.timeline());
         let conflict = conflict.or(pending.map(|_| "its WAL archive has not been completed since the last promotion. Hint: try again later, and see `matriarch status`".to_owned()));
         Self {

@@ -169,7 +169,10 @@ impl Purpose {
                 .filter(|(_, upgrade)| is_special(upgrade))
                 .map(|(procedure, _)| procedure.since),
             epoch,
-            source: source.filter(|_| epoch.is_none()).map(|source| source.copy),
+            source: match source {
+                Some(source) if epoch.is_none() => Some(source.copy),
+                _ => None,
+            },
         }
     }
 

@@ -55,7 +55,9 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
         (TargetDuty::Inspect, _) | (_, None) => return Ok(TargetOutcome::Found(cleanup::inspect(ops).await)),
         (_, Some(upgrade)) => Target::new(ops, upgrade, work.settings),
     };
-    if let Some(instance) = slot.as_mut().filter(|_| work.duty != TargetDuty::Checkpoint) {
+    if work.duty != TargetDuty::Checkpoint
+        && let Some(instance) = slot.as_mut()
+    {
         instance.close_sessions();
     }
     match work.duty {

@@ -73,9 +73,10 @@ impl Target {
         let found = check::obstacles(&self.main, self.upgrade.target, self.upgrade.is_in_place()).await?;
         // Consent is asked for once, and on behalf of all members.
         let is_primary = self.handle.requests()?.state().latest().primacy.holder() == Some(&self.config.name);
-        let given = self.upgrade.consents.as_ref().filter(|_| is_primary);
-        let lacks =
-            |(name, _): &&(&str, String)| given.is_some_and(|given| !given.iter().any(|it| it == name));
+        let given = self.upgrade.consents.as_ref();
+        let lacks = |(name, _): &&(&str, String)| {
+            is_primary && given.is_some_and(|given| !given.iter().any(|it| it == name))
+        };
         let open = found.consents.iter().filter(lacks);
         let open =
             open.map(|(name, text)| format!("the upgrade was started without --accept {name}: {text}"));

@@ -75,17 +75,19 @@ fn main() {
             std::process::exit(2);
         }
     };
-    let scenario = arguments.scenario.as_deref().map(|name| {
-        Scenario::named(name)
-            .filter(|_| mutation == Mutation::No)
-            .unwrap_or_else(|| {
+    let scenario = arguments
+        .scenario
+        .as_deref()
+        .map(|name| match Scenario::named(name) {
+            Some(scenario) if mutation == Mutation::No => scenario,
+            _ => {
                 eprintln!(
                     "--scenario {name}: no such scenario, or together with --mutation; there are {}",
                     Scenario::names()
                 );
                 std::process::exit(2);
-            })
-    });
+            }
+        });
     let simulation = |seed, trace| match scenario {
         Some(scenario) => simulator::run_scenario(seed, scenario, trace),
         None => simulator::run(seed, mutation, trace),
