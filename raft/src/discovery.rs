@@ -90,7 +90,7 @@ impl EmptyNode {
             else {
                 continue;
             };
-            if !is_current(group) || group.foundation != best.foundation && rank(group) < rank(best) {
+            if !is_current(group) || (group.foundation != best.foundation && rank(group) < rank(best)) {
                 continue;
             }
             if self.may_form && *founders == self.founders && self.recorded_claim(seen) == Some(self.claim) {

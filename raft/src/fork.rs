@@ -57,7 +57,7 @@ fn contradicts((id, sum): (LogId, Option<u32>), ours: Option<(LogId, u32)>, appl
     match ours {
         Some((our_id, our_sum)) if our_id == id => sum.is_some_and(|sum| sum != our_sum),
         Some(_) => committed.is_some(),
-        None => committed.is_some_and(|last| id > last || id.index == last.index && id != last),
+        None => committed.is_some_and(|last| id > last || (id.index == last.index && id != last)),
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) fn detect(
     }
     if mine.vacant {
         let wins = |theirs: &GroupState| {
-            !theirs.vacant || theirs.active && (!mine.active || theirs.foundation > mine.foundation)
+            !theirs.vacant || (theirs.active && (!mine.active || theirs.foundation > mine.foundation))
         };
         let (at, _) = rivals(mine, answers).find(|(_, theirs)| wins(theirs))?;
         return Some(Finding::Excluded(Exclusion::Vacant { at: at.clone() }));

@@ -95,7 +95,7 @@ pub(crate) fn found(
     let remembers =
         !node.settings.may_form || answers.values().any(|it| matches!(it, FormationState::Joiner));
     let is_majority = (answers.len() + 1) * 2 > node.founders.len();
-    if answers.values().any(has_group) || is_majority && !remembers {
+    if answers.values().any(has_group) || (is_majority && !remembers) {
         return Ok(false);
     }
     let unreachable = unreachable(node, answers, without);

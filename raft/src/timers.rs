@@ -66,7 +66,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         // A single voter needs one election, however slow its disk is.
         if is_alone && has_campaigned && server.state == ServerState::Candidate {
             round_ends = Instant::now();
-        } else if Instant::now() >= due || is_alone && !has_campaigned {
+        } else if Instant::now() >= due || (is_alone && !has_campaigned) {
             // The pre-vote keeps a node that returns from a pause or partition from deposing a healthy leader.
             if raft.trigger().elect(true).await.is_err() {
                 return;

@@ -67,7 +67,7 @@ impl Files {
             .timeline
             .filter(|newest| *newest > Timeline(1) && read != Some(*newest));
         let is_due = now.since(self.oldest_at) >= OLDEST_EVERY_MS;
-        if is_reading || unread.is_none() && !is_due {
+        if is_reading || (unread.is_none() && !is_due) {
             return;
         }
         if is_due {
@@ -112,7 +112,7 @@ async fn watch_recovery(
     let reading = tokio::task::spawn_blocking(move || postgres.recovery_segment());
     let (segment, is_awaited) = tokio::time::timeout(LATE, reading).await.ok()?.ok()??;
     before
-        .filter(|(known, _)| segment < *known || segment == *known && is_awaited)
+        .filter(|(known, _)| segment < *known || (segment == *known && is_awaited))
         .or(is_awaited.then_some((segment, now)))
 }
 

@@ -94,8 +94,9 @@ impl RemotePoller {
             let backoff = if is_quiet { QUIET_INTERVAL } else { INTERVAL };
             interval_ms = backoff.next_ms(interval_ms);
             tokio::time::sleep(Duration::from_millis(SHORTEST_MS)).await;
-            let has_changed =
-                |now: &Arc<Report>| streams(&report) && !streams(now) || followers(&report) != followers(now);
+            let has_changed = |now: &Arc<Report>| {
+                (streams(&report) && !streams(now)) || followers(&report) != followers(now)
+            };
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(interval_ms - SHORTEST_MS)) => {}
                 Ok(_) = reports.when(has_changed) => interval_ms = 0,

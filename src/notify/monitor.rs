@@ -71,9 +71,9 @@ impl Monitor {
             Err(_) => return Health::Down(format!("has not responded for {limit_s} s")),
             Ok(Err(why)) => return Health::Down(format!("is not running or refuses the daemon: {why}")),
             Ok(Ok((clients, longest_s))) if longest_s >= limit_s => {
-                let plural = if clients == 1 { "" } else { "s" };
+                let noun = if clients == 1 { "client" } else { "clients" };
                 return Health::Waiting(format!(
-                    "keeps {clients} client{plural} waiting for a server connection, for up to {longest_s} s"
+                    "keeps {clients} {noun} waiting for a server connection, for up to {longest_s} s"
                 ));
             }
             Ok(Ok(_)) => {}

@@ -284,7 +284,7 @@ fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews
     if renews {
         daemon.loop_at = now;
     }
-    let serves = report.serves || skipped && is_primary(&report);
+    let serves = report.serves || (skipped && is_primary(&report));
     let gate = match report.epoch_claim {
         EpochClaim::Holding { epoch } if serves && node.pg.proc == Proc::Primary => Some(epoch),
         _ => None,

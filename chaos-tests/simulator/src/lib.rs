@@ -173,10 +173,10 @@ fn simulate(
         );
     let has_domains = matches!(scenario, Scenario::DomainLost | Scenario::DomainMix);
     let witnesses =
-        usize::from(has_domains || plain && rng.chance(25) || scenario == Scenario::CandidateDies);
-    let strict = plain && rng.chance(20)
+        usize::from(has_domains || (plain && rng.chance(25)) || scenario == Scenario::CandidateDies);
+    let strict = (plain && rng.chance(20))
         || scenario == Scenario::ReadersAndDie
-        || scenario == Scenario::DomainMix && rng.chance(30);
+        || (scenario == Scenario::DomainMix && rng.chance(30));
     let for_ever = (plain && !strict && rng.chance(25)).then(|| (rng.below(3), rng.below(3)));
     // The early fence leaves the other protections less time to hide a missing one.
     let is_early = !(plain && rng.chance(20)) && (against != Mutation::No || seed % 2 == 1);

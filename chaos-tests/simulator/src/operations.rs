@@ -353,7 +353,7 @@ fn start_again(world: &mut World, n: usize, id: u64, wanted: &DesiredConfig, sta
 
 fn source_serves(world: &World, n: usize, source: usize) -> bool {
     let proc = world.nodes[source].pg.proc;
-    let leads = proc == Proc::Primary || proc == Proc::Standby && world.agreed().primacy.is_standby();
+    let leads = proc == Proc::Primary || (proc == Proc::Standby && world.agreed().primacy.is_standby());
     leads && world.net.connects(n, source)
 }
 

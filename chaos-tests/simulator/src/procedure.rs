@@ -233,7 +233,10 @@ fn has_no_rollback(world: &World) -> bool {
 /// P5: every procedure has ended or waits for an operator, and no target instance is left without an upgrade.
 pub fn has_recovered(world: &World) -> bool {
     let state = world.agreed();
-    let waits = |procedure: &Procedure| matches!(&procedure.work, Work::Upgrade(upgrade) if upgrade.phase == UpgradePhase::Ready || has_no_rollback(world));
+    let waits = |procedure: &Procedure| match &procedure.work {
+        Work::Upgrade(upgrade) => upgrade.phase == UpgradePhase::Ready || has_no_rollback(world),
+        _ => false,
+    };
     let is_clean = state.upgrade().is_some() || world.nodes.iter().all(|node| node.target.is_none());
     world.procedures.scripts == 0 && state.running().all(waits) && is_clean
 }

@@ -345,9 +345,9 @@ impl Raft {
             term,
             last,
         } = request;
-        let has_leader = !forced
-            && (self.believes_to_lead() && self.lead(now, true).is_some()
-                || self.leader.is_some() && now < self.last_contact + ELECTION_MIN);
+        let leads = self.believes_to_lead() && self.lead(now, true).is_some();
+        let follows = self.leader.is_some() && now < self.last_contact + ELECTION_MIN;
+        let has_leader = !forced && (leads || follows);
         let mut granted = !has_leader && term >= self.term && last >= self.last();
         if !pre && !has_leader {
             if term > self.term {
@@ -436,7 +436,7 @@ impl Raft {
         self.last_contact = now;
         self.deadline = now + rng.between(ELECTION_MIN, ELECTION_MAX);
         let (before_term, at) = before;
-        if at > self.log.len() || at > 0 && self.log[at - 1].term != before_term {
+        if at > self.log.len() || (at > 0 && self.log[at - 1].term != before_term) {
             return Some(Err(self.commit.min(at)));
         }
         let level = at + entries.len();

@@ -126,7 +126,7 @@ pub fn reaped(world: &mut World, n: usize, pm: u64) {
 pub fn orphan(world: &mut World, n: usize, pm: u64) {
     let there = world.nodes[n].pg.pm == pm && world.nodes[n].pg.proc == Proc::Ending;
     let pg = &world.nodes[n].pg;
-    if pg.names.count > 0 || !(there || world.mutation == Mutation::OrphansLeft && world.nodes[n].up) {
+    if pg.names.count > 0 || !(there || (world.mutation == Mutation::OrphansLeft && world.nodes[n].up)) {
         return;
     }
     let id = world.fresh();

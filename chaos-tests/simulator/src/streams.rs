@@ -119,7 +119,7 @@ pub fn wal(world: &mut World, id: u64, upto: usize) {
     if !stream.receiver_open || world.nodes[to].pg.receiver != Some(id) {
         return;
     }
-    if !world.net.feeds(from, to) || !stream.sender_open && !world.net.connects(from, to) {
+    if !world.net.feeds(from, to) || (!stream.sender_open && !world.net.connects(from, to)) {
         stalled(world, id, Event::Wal(id, upto));
         return;
     }

@@ -124,11 +124,10 @@ impl Verdict {
                 );
                 let is_out = healed.injected.fault == Fault::KillInMembership
                     && why.contains("was removed from the cluster");
-                is_out && healed.injected.nodes.contains(node)
-                    || takes_disk
-                        && healed.injected.nodes.contains(node)
-                        && *at + 1_000_000_000 >= healed.injected.since
-                        && *at <= healed.over.min(over) + 5_000_000_000
+                let lacks_disk = takes_disk
+                    && *at + 1_000_000_000 >= healed.injected.since
+                    && *at <= healed.over.min(over) + 5_000_000_000;
+                healed.injected.nodes.contains(node) && (is_out || lacks_disk)
             });
             let text = format!("the daemon of node{} ended by itself: {why}", node + 1);
             if is_excused {

@@ -282,7 +282,7 @@ async fn generated_rules_admit_the_same_logins_directly_and_through_the_proxy() 
             let direct = login.at(&cluster.nodes[primary], POSTGRES_PORT).await;
             let proxied = login.at(rng.pick(&cluster.nodes), *rng.pick(&[RW, RO])).await;
             let code = |outcome: &Result<(), String>| outcome.clone().map_err(|error| error[..5].to_owned());
-            let is_correct = code(&direct) == code(&proxied) || !is_uniform && proxied.is_err();
+            let is_correct = code(&direct) == code(&proxied) || (!is_uniform && proxied.is_err());
             assert!(
                 is_correct,
                 "{login:?}\ndirect: {direct:?}\nproxied: {proxied:?}\n{rules}"

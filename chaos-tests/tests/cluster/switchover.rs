@@ -201,7 +201,7 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
     let is_canceled =
         status == 503 && text.starts_with(&format!("Switchover failed: {}", cluster.nodes[to].name));
     assert!(
-        is_canceled || status == 412 && text.contains("no good candidates"),
+        is_canceled || (status == 412 && text.contains("no good candidates")),
         "{status} {text}"
     );
     assert!(

@@ -521,7 +521,7 @@ impl Worker {
             }
             self.clean = false;
             let code = code(&found).unwrap_or_default();
-            let is_over = moved && proxied.status == b'X' && (code == ENDED || is_lost && code == "40003");
+            let is_over = moved && proxied.status == b'X' && (code == ENDED || (is_lost && code == "40003"));
             let is_unparsed = moved && code == UNPARSED;
             assert!(
                 is_over || is_unparsed,

@@ -72,7 +72,7 @@ impl Secrets {
         // Without a password, a certificate was enough.
         let first_password = self.passwords.is_empty() && !passwords.is_empty();
         first_password
-            || passwords.is_empty() && self.partners.iter().any(|old| !partners.contains(old))
+            || (passwords.is_empty() && self.partners.iter().any(|old| !partners.contains(old)))
             || self.passwords.iter().any(|old| !passwords.contains(old))
             || self
                 .tls

@@ -7,7 +7,7 @@ use super::{Refusal, refusal};
 pub(super) fn check(old: &State, new: &State) -> Result<(), Refusal> {
     let moved = new.primacy != old.primacy;
     let same_holder = new.primacy.held() == old.primacy.held() && old.primacy.held().is_some();
-    if new.epoch < old.epoch || new.reserved < old.reserved && new.system_id == old.system_id {
+    if new.epoch < old.epoch || (new.reserved < old.reserved && new.system_id == old.system_id) {
         return Err(refusal!("the epoch and the reserved timeline must not decrease"));
     }
     if moved && !same_holder && new.epoch == old.epoch {

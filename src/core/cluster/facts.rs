@@ -179,7 +179,7 @@ impl Facts {
             .as_ref()
             .is_some_and(|it| it.is_streaming() && !it.is_isolated);
         let needs_no_majority = self.state.pause.is_on() || self.settings.failsafe_mode;
-        now.since(self.last_seen) < Self::evidence_ms(&self.settings) || streams && needs_no_majority
+        now.since(self.last_seen) < Self::evidence_ms(&self.settings) || (streams && needs_no_majority)
     }
 
     /// Whether the leader answered within one ttl.

@@ -268,7 +268,7 @@ impl PostgresReport {
 
     /// Whether it is a standby that can acknowledge commits and be promoted, as far as its server is concerned.
     pub fn is_standby(&self) -> bool {
-        self.is_unopened || self.role == Role::Replica && self.state == PostgresState::Running
+        self.is_unopened || (self.role == Role::Replica && self.state == PostgresState::Running)
     }
 
     /// Whether it is a standby that receives WAL from another server now.

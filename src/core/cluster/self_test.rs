@@ -78,7 +78,7 @@ pub struct TestProblem {
 impl TestProblem {
     /// Whether it has failed for `ms`. Repeated errors of a disk are definite, and count at once.
     pub fn has_failed_for(&self, ms: u64) -> bool {
-        self.failed_ms >= ms.max(1) || self.is_error && Test::OF_DISKS.contains(&self.test)
+        self.failed_ms >= ms.max(1) || (self.is_error && Test::OF_DISKS.contains(&self.test))
     }
 }
 

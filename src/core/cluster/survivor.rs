@@ -109,7 +109,7 @@ impl State {
     fn awaits_new_data(&self, me: &MemberName, data: &SurvivorData) -> bool {
         let is_superseded =
             matches!(data, SurvivorData::Present { system_id, .. } if self.is_superseded(*system_id));
-        is_superseded && self.upgrade().is_some()
+        (is_superseded && self.upgrade().is_some())
             || self
                 .restores()
                 .any(|(_, restore)| restore.member == *me && restore.phase == RestorePhase::Exchange)

@@ -324,8 +324,8 @@ pub(super) fn read(
     for (option, value) in &given {
         let is_set = secrets.contains_key(option)
             || option == "repo1-path"
-            || option == "repo1-type" && options.contains_key(option)
-            || option == "repo1-retention-full" && retention_full.is_some();
+            || (option == "repo1-type" && options.contains_key(option))
+            || (option == "repo1-retention-full" && retention_full.is_some());
         let why = match refusal(option, value, &given) {
             _ if is_set => Some("conflicts with another key of the backup section. Hint: remove one of them"),
             why => why,
@@ -533,7 +533,7 @@ fn location(
     let endpoint = reader.nonblank("backup.s3.endpoint");
     let cafile = reader.path("backup.s3.cafile");
     let Some(place) = repository.strip_prefix("s3://").filter(|place| is_value(place)) else {
-        if !(repository.is_empty() || repository.starts_with('/') && is_value(repository)) {
+        if !(repository.is_empty() || (repository.starts_with('/') && is_value(repository))) {
             reader.problem(
                 "backup.repository",
                 format!("\"{repository}\" is neither an absolute path nor s3://BUCKET/PATH"),

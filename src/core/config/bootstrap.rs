@@ -15,7 +15,7 @@ pub fn inherited_parameters() -> impl Iterator<Item = &'static str> {
         .iter()
         .filter(|row| {
             matches!(row.rule, Rule::AtLeastBytes(_))
-                || row.on_command_line && matches!(row.rule, Rule::AtLeast(_) | Rule::WalLevel | Rule::Flag)
+                || (row.on_command_line && matches!(row.rule, Rule::AtLeast(_) | Rule::WalLevel | Rule::Flag))
         })
         .map(|row| row.name)
 }

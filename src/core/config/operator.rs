@@ -70,7 +70,7 @@ pub fn operator(path: &Path, env: &BTreeMap<String, String>) -> Result<Operator,
         doors,
         own,
         // A file for the command line alone names no server certificate.
-        tls: reader.has("restapi.certfile") || reader.has("ctl.cacert") && !reader.has("restapi.listen"),
+        tls: reader.has("restapi.certfile") || (reader.has("ctl.cacert") && !reader.has("restapi.listen")),
         ctl: ctl_settings(&mut reader),
     };
     if reader.problems.is_empty() {

@@ -344,9 +344,9 @@ fn enough_standbys(reader: &mut Reader, config: &Config) {
     let others = config.raft.partner_addrs.len();
     let wanted = settings.synchronous_node_count as usize;
     if settings.synchronous_mode != SyncMode::Off && others > 0 && wanted > others {
-        let plural = if others == 1 { "" } else { "s" };
+        let nodes = if others == 1 { "node" } else { "nodes" };
         let message = format!(
-            "requests {wanted} synchronous standbys, but raft.partner_addrs lists only {others} other node{plural}"
+            "requests {wanted} synchronous standbys, but raft.partner_addrs lists only {others} other {nodes}"
         );
         reader.warn("bootstrap.dcs.synchronous_node_count", message);
     }

@@ -134,7 +134,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
         return Some(verdict);
     }
     // An operator who gives up a member accepts that it may have been the primary.
-    let may_lead = |one: &Candidate<'_>| !one.offer.standby || one.offer.can_promote && !without.is_empty();
+    let may_lead = |one: &Candidate<'_>| !one.offer.standby || (one.offer.can_promote && !without.is_empty());
     if let Some(standby) = candidates.iter().find(|one| one.offer.existing.is_some())
         && !candidates
             .iter()
@@ -259,7 +259,7 @@ impl Missing {
     fn matches_name(&self, given: &str) -> bool {
         let host = self.addr.rsplit_once(':').map(|(host, _)| host);
         self.name.as_ref().is_some_and(|name| name.as_str() == given)
-            || !self.addr.is_empty() && self.addr == given
+            || (!self.addr.is_empty() && self.addr == given)
             || host.is_some_and(|host| host == given)
     }
 
@@ -340,7 +340,7 @@ fn unread(view: &View<'_>) -> Option<Verdict> {
 fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
     let (name, _) = view.state.primacy.held()?;
     let is_standby = view.state.primacy.is_standby();
-    if view.ended().is_some() || is_standby && view.settings.standby_cluster.is_none() {
+    if view.ended().is_some() || (is_standby && view.settings.standby_cluster.is_none()) {
         return None;
     }
     if view.holding().is_some() {

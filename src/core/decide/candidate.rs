@@ -145,7 +145,7 @@ pub(crate) fn is_doubtful(view: &View<'_>, name: &MemberName) -> bool {
             .is_some()
     };
     view.fresh(name).is_some_and(fails)
-        || misses_vip(view, name) == Some(true) && state.members.keys().any(is_better)
+        || (misses_vip(view, name) == Some(true) && state.members.keys().any(is_better))
 }
 
 /// Whether this member reports that it no longer reaches the virtual IP, possibly because of its own link;

@@ -268,6 +268,9 @@ fn can_replace(view: &View<'_>, is_soon: impl Fn(u64) -> bool) -> bool {
 fn should_await_promises(view: &View<'_>) -> bool {
     let waited = view.now.since(view.held_since.max(view.lead_since));
     let wait_ms = redo::restart_ms(view).map_or(0, |ms| (REDO_WAIT_FACTOR * ms).min(REDO_WAIT_MAX_MS));
+    if waited < wait_ms && is_sooner(view) {
+        return true;
+    }
     // A restart would cancel a switchover for which the clients have already been disconnected.
     let is_requested =
         switchover::preferred(view).is_some() && waited < view.with_distance(switchover::CANDIDATE_WAIT_MS);
@@ -278,7 +281,7 @@ fn should_await_promises(view: &View<'_>) -> bool {
         .as_ref()
         .is_some_and(|switchover| switchover.failover && switchover.to.is_none())
         && waited < REDO_WAIT_MAX_MS;
-    waited < wait_ms && is_sooner(view) || (is_requested || is_impaired) && can_replace(view, |_| true)
+    (is_requested || is_impaired) && can_replace(view, |_| true)
 }
 
 /// The members of which one more must report to know what was acknowledged; `None` if enough report.
@@ -330,12 +333,14 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
 fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
     let name = &member.info.name;
     let copy = member.info.incarnation;
-    is_in_a_quorum(view, name, copy)
-        || sites::is_local_standby(view.state, view.settings, name)
-            && member.fitness == Fitness::Fit
-            && view.state.wal_status(name, copy).is_none()
-            && super::wal_check::shared_end(view, member, WalEnd::default()).is_some()
-            && named(view, name).is_ok()
+    if is_in_a_quorum(view, name, copy) {
+        return true;
+    }
+    sites::is_local_standby(view.state, view.settings, name)
+        && member.fitness == Fitness::Fit
+        && view.state.wal_status(name, copy).is_none()
+        && super::wal_check::shared_end(view, member, WalEnd::default()).is_some()
+        && named(view, name).is_ok()
 }
 
 /// A member at the preferred site whose promise is about to arrive.
@@ -530,7 +535,7 @@ fn can_restart(view: &View<'_>, received: &ReceivedReport) -> bool {
     let ended = matches!(received.report.epoch_claim, EpochClaim::Ended { epoch, .. } if last.is_some_and(|(_, held)| held == epoch));
     // A holder that never began its epoch has promised not to.
     let promised = received.report.promise.map(|promise| promise.epoch);
-    let over = ended || promised.is_some() && promised == view.state.primacy.fencing();
+    let over = ended || (promised.is_some() && promised == view.state.primacy.fencing());
     let there = view.fresh(received.report.member()).is_some() && received.report.unpromotable.is_none();
     confirmed && over && there
 }

@@ -225,8 +225,8 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         }
         let is_ready = |report: &&Report| {
             test != Test::ClientLink
-                || !state.is_cutting_over()
-                    && switchover::choose_candidate(view, Some(report.member())).is_ok()
+                || (!state.is_cutting_over()
+                    && switchover::choose_candidate(view, Some(report.member())).is_ok())
         };
         let reports = candidates(view)
             .into_iter()
@@ -274,7 +274,7 @@ pub(super) fn is_overruled(view: &View<'_>) -> bool {
         }
         let primary = &view.reports.get(holder)?.report;
         let is_hopeless = primary.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
-            || switchover.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()
+            || (switchover.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some())
             || is_cut_off(view, FAILED_MS)
             || view.now.since(view.switchover_since) >= STEP_DOWN_MS;
         Some(if switchover.accept_loss {
@@ -309,11 +309,14 @@ pub(super) fn is_suspect(view: &View<'_>, stalled_ms: u64) -> bool {
     };
     // The self-tests need this long to notice.
     let is_early = stalled_ms < FAILED_MS + 1_000 && sound().count() >= 2;
+    if is_early || (is_disk_slow && sound().any(has_link)) {
+        return true;
+    }
     let is_replaceable = successor(view, Test::ReplicationLink).is_ok();
     let is_ending = view
         .state
         .switchover
         .as_ref()
         .is_some_and(|switchover| switchover.failover);
-    is_early || is_disk_slow && sound().any(has_link) || is_cut_off(view, 0) && (is_replaceable || is_ending)
+    is_cut_off(view, 0) && (is_replaceable || is_ending)
 }

@@ -102,7 +102,7 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName, catches_up: bool) -> 
                 .switchover
                 .as_ref()
                 .is_some_and(|switchover| switchover.failover);
-            prop_assert!(named && consent || near(end.lsn.0));
+            prop_assert!((named && consent) || near(end.lsn.0));
             // No switchover begins before the promotion of its epoch is confirmed.
             let switches = named && !consent && scenario.state.is_confirmed();
             // A primary that stays unreachable for `primary_start_timeout` is lost, whatever it had stopped for.

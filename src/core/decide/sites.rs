@@ -202,7 +202,7 @@ pub fn check_layout(state: &State, without: Option<&MemberName>) -> Result<(), R
 /// It sets a policy that they cannot meet, or names a site that has no data.
 pub fn check_settings(state: &State, old: &Settings, new: &Settings) -> Result<(), Refusal> {
     let is_new = old.synchronous_cross_site == CrossSite::Any && new.synchronous_cross_site != CrossSite::Any;
-    if is_new || new.always_crosses_sites() && !old.always_crosses_sites() {
+    if is_new || (new.always_crosses_sites() && !old.always_crosses_sites()) {
         check_layout(state, None)?;
     }
     let is_there = |member: &Member| member.info.site == new.preferred_site && !member.is_witness();

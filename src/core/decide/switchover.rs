@@ -90,7 +90,7 @@ fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
     }
     let there = view.fresh(holder).is_some() && received.report.unpromotable.is_none();
     if switchover.failover
-        && (switchover.accept_loss || !there && !view.state.sync.is_on())
+        && (switchover.accept_loss || (!there && !view.state.sync.is_on()))
         && let Ok(target) = &target
     {
         return promote(view, target, loss_reason(holder, why, end, target));
@@ -152,11 +152,11 @@ fn awaits_candidate(view: &View<'_>, holder: &ReceivedReport, to: &MemberName) -
 /// The last primary is silent or its epoch is fenced, and its lease has expired.
 fn after_lease_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverUnderWay) -> Option<Verdict> {
     let has_no_holder =
-        view.state.primacy.fencing().is_some() || view.ended().is_none() && view.holding().is_none();
+        view.state.primacy.fencing().is_some() || (view.ended().is_none() && view.holding().is_none());
     // While the cluster is paused, no timeout proves that a silent primary does not write: an operator must confirm
     // it.
     let over =
-        view.now >= view.failover_at() || switchover.accept_loss && view.now >= view.leases_expire_at();
+        view.now >= view.failover_at() || (switchover.accept_loss && view.now >= view.leases_expire_at());
     if !has_no_holder || !over {
         return None;
     }

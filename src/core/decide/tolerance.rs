@@ -117,7 +117,7 @@ pub fn outage_without(
     let follows = |name: &&MemberName| !reports.get(name).is_some_and(|it| it.monitoring.delays_replay());
     let is_late = |quorum: &Quorum| quorum.members.keys().filter(follows).count() < quorum.count as usize;
     let is_blocked = state.sync.current().is_some_and(|quorum| {
-        quorum.is_blocked() || next.is_some() && settings.synchronous_mode_strict && is_late(quorum)
+        quorum.is_blocked() || (next.is_some() && settings.synchronous_mode_strict && is_late(quorum))
     });
     is_blocked.then(|| "commits would wait for a standby, because synchronous_mode_strict is on".to_owned())
 }

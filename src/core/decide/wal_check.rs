@@ -214,7 +214,7 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
                 .postgres
                 .as_ref()
                 .is_some_and(|postgres| postgres.system_id.is_some());
-            offers_data && report.unpromotable.is_none() || report.promise.is_some()
+            (offers_data && report.unpromotable.is_none()) || report.promise.is_some()
         };
         is_excluded && view.fresh(&member.info.name).is_some_and(takes_part)
     })?;
@@ -231,7 +231,7 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
     let postgres = received.report.postgres.as_ref()?;
     let is_cold = postgres.found_stopped && has_ended(view, received);
     let end = final_end(view, received);
-    let is_needed = is_restart || is_cold && !is_proven_without(view, holder);
+    let is_needed = is_restart || (is_cold && !is_proven_without(view, holder));
     if !is_needed {
         return None;
     }

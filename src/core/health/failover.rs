@@ -116,7 +116,7 @@ pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Ou
 
 fn prevents_prediction(condition: &Condition) -> bool {
     condition.code == Code::NoPrimary
-        || condition.code.topic() == Topic::Failover && condition.severity == Severity::Critical
+        || (condition.code.topic() == Topic::Failover && condition.severity == Severity::Critical)
 }
 
 /// A condition whose effect on a failover the rules cannot predict. A loss that they expect to be survived is then unknown.
@@ -137,7 +137,7 @@ pub(super) fn doubt<'a>(evidence: &Evidence<'_>, found: &'a [Condition]) -> Opti
             | Code::LibraryMissing
             | Code::RepositoryUnusable => is_successor,
             Code::DatabaseUnusable | Code::ProxyRuleUnusable | Code::PgbouncerWaiting => false,
-            code => prevents_prediction(condition) || code.topic() == Topic::Writes && is_successor,
+            code => prevents_prediction(condition) || (code.topic() == Topic::Writes && is_successor),
         }
     })
 }

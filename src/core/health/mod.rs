@@ -171,7 +171,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
             .filter(|condition| evidence.is_current && !summary.contains(&condition.message))
             .map(Condition::statement),
         status: match worst(&|of| of == topic || of == Topic::All) {
-            Severity::Ok if !evidence.covers(topic) || topic == Topic::Failover && doubt.is_some() => {
+            Severity::Ok if !evidence.covers(topic) || (topic == Topic::Failover && doubt.is_some()) => {
                 Severity::Unknown
             }
             status => status,

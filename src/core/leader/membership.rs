@@ -128,7 +128,7 @@ pub fn remove(
         ));
     }
     let needs_site = settings.map_or(!force, |settings| {
-        settings.always_crosses_sites() || settings.crosses_sites() && !force
+        settings.always_crosses_sites() || (settings.crosses_sites() && !force)
     });
     if needs_site && check_layout(state, None).is_ok() && check_layout(state, Some(&name)).is_err() {
         return Err(refusal!(

@@ -203,7 +203,8 @@ impl Inner {
         for sender in moving {
             let found = self.reports.iter_mut().find(|(name, received)| {
                 let counts = state.sync.counts(name, received.report.info.incarnation);
-                name.as_str().eq_ignore_ascii_case(&sender.name) || !counts && sender.name == name.uncounted()
+                name.as_str().eq_ignore_ascii_case(&sender.name)
+                    || (!counts && sender.name == name.uncounted())
             });
             if let Some((_, received)) = found.filter(|(_, received)| streams(&received.report, epoch)) {
                 received.streamed_at = sampled_at;

@@ -52,7 +52,8 @@ impl Check for InstalledServer {
             .tried
             .as_ref()
             .is_some_and(|(before, _)| *before == installed);
-        if situation == self.tried && clock::now() < self.due || is_same && input.is_changing_primary {
+        let is_current = situation == self.tried && clock::now() < self.due;
+        if is_current || (is_same && input.is_changing_primary) {
             return Ok(self.found.clone());
         }
         let tried = ops.filter.try_restart(ops.effective(&input.settings)).await?;

@@ -196,8 +196,9 @@ async fn copy_physical(
     mut copy: Option<SlotPlace>,
 ) -> Result<(), Failure> {
     let server = ops.session.slots();
-    let differs =
-        |copy: &mut SlotPlace| copy.logical.is_some() || original.restart.is_none() && copy.restart.is_some();
+    let differs = |copy: &mut SlotPlace| {
+        copy.logical.is_some() || (original.restart.is_none() && copy.restart.is_some())
+    };
     if copy.take_if(differs).is_some() {
         server.drop_permanent(from_ref(&name)).await?;
     }

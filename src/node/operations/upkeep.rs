@@ -256,7 +256,7 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before, grace_ms: Option<
             written => written?,
         }
         let took_ms = clock::now().since(begun);
-        let is_repeated = deadline.is_some() || is_switchover && took_ms < LONG_CHECKPOINT_MS;
+        let is_repeated = deadline.is_some() || (is_switchover && took_ms < LONG_CHECKPOINT_MS);
         if took_ms < SHORT_CHECKPOINT_MS || !is_repeated {
             break;
         }

@@ -60,7 +60,7 @@ impl Group {
             _ if self == Self::Alone || running.contains(&Self::Alone) => false,
             Self::Heavy if has_heavy => false,
             _ if self == Self::Timed || running.contains(&Self::Timed) => load < cpus,
-            _ => load < cpus || has_spare_time && load < 2 * cpus,
+            _ => load < cpus || (has_spare_time && load < 2 * cpus),
         }
     }
 }

@@ -216,7 +216,7 @@ fn node(testbed: &mut Testbed, index: usize) -> &mut Node {
 async fn inject(testbed: &mut Testbed, fault: Fault, victim: usize, hold: Duration) -> Result<(), Error> {
     let is_site = matches!(fault, Fault::KillSite | Fault::SeparateSites);
     let (hit, others): (Vec<usize>, Vec<usize>) =
-        (0..2 * NODES).partition(|index| *index == victim || is_site && index / NODES == victim / NODES);
+        (0..2 * NODES).partition(|index| *index == victim || (is_site && index / NODES == victim / NODES));
     let cuts = matches!(fault, Fault::IsolateNode | Fault::SeparateSites);
     match fault {
         Fault::None => return Ok(()),

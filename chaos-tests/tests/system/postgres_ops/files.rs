@@ -274,7 +274,7 @@ async fn files_are_created_with_the_data_directory_owner_atomically() {
         // It has to be looked at while it comes and goes, and a busy machine may let the watcher wait.
         let mut rounds = 0;
         let end = boot_ns() + 20_000_000_000;
-        while rounds < 200 || seen.load(Ordering::Relaxed) == 0 && boot_ns() < end {
+        while rounds < 200 || (seen.load(Ordering::Relaxed) == 0 && boot_ns() < end) {
             server.postgres.data().set_standby_signal(true).unwrap();
             server.postgres.data().set_standby_signal(false).unwrap();
             rounds += 1;

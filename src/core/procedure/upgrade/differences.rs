@@ -85,7 +85,7 @@ pub fn is_accepted<'a>(
     let is_only = |name: &str| all.clone().all(|other| other == table || !denotes(name, other));
     accepted
         .iter()
-        .any(|name| name == table || denotes(name, table) && is_only(name))
+        .any(|name| name == table || (denotes(name, table) && is_only(name)))
 }
 
 /// A finding as a sentence.

@@ -494,7 +494,7 @@ fn fail(upgrade: &Upgrade, why: &str) -> Step {
 fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
     let serving = upgrade.serving;
     let is_cutover = matches!(upgrade.phase, Cutover(_));
-    if matches!(upgrade.phase, Exchange | CleanUp(_)) || is_cutover && !upgrade.is_in_place() {
+    if matches!(upgrade.phase, Exchange | CleanUp(_)) || (is_cutover && !upgrade.is_in_place()) {
         return Err(refusal!(
             Conflict,
             "the upgrade is in phase {}: {}",
@@ -520,7 +520,7 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
 fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     let state = view.state;
     let has_data = |received: &crate::decide::view::ReceivedReport| {
-        received.report.serves || state.primacy.is_standby() && view.leads(&received.report, state.epoch)
+        received.report.serves || (state.primacy.is_standby() && view.leads(&received.report, state.epoch))
     };
     if !state.superseded.is_empty() && !view.holding().is_some_and(has_data) {
         return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));

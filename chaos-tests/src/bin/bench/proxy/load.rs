@@ -79,8 +79,8 @@ impl Load {
 
     /// For the table.
     pub(super) fn name(&self) -> String {
-        let plural = if self.clients == 1 { "" } else { "s" };
-        format!("{}, {} client{plural}", self.kind.name(), self.clients)
+        let noun = if self.clients == 1 { "client" } else { "clients" };
+        format!("{}, {} {noun}", self.kind.name(), self.clients)
     }
 
     /// Runs it through this target; `None` if the target cannot carry it.
