@@ -4,8 +4,8 @@ use super::gap::Gap;
 use crate::certificates::Certificates;
 use crate::leader::MemberReports;
 use matriarch_core::cluster::{
-    AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, LocalObservations, MemberName, Moment,
-    ProxyStatus, RaftStatus, Report, State, WatchdogStatus,
+    AgedReport, Facts, GuardStatus, KnownRule, LeaderStatus, LeaseStatus, LocalObservations, MemberName,
+    Moment, ProxyStatus, RaftStatus, Report, State, WatchdogStatus,
 };
 use matriarch_core::node::Observation;
 use matriarch_guard::{GuardState, WatchdogState};
@@ -51,7 +51,7 @@ pub(super) fn facts(
         answer.standing.is_some() && observed.now.since(answer.at) < Facts::patience_ms(&observed.settings);
     let conflict = match &extra.raft.conflict {
         Some(conflict) if !is_answered => Some(LeaderStatus {
-            rule: "group-conflict".to_owned(),
+            rule: KnownRule::GroupConflict.name().to_owned(),
             reason: super::group_conflict::describe(conflict, &observed.config),
             ..LeaderStatus::default()
         }),

@@ -2,7 +2,7 @@
 
 use super::world::World;
 use matriarch_core::cluster::{Act, Moment, Quorum, State, Timeline};
-use matriarch_core::decide::rules::Verdict;
+use matriarch_core::decide::rules::{RuleKind, Verdict};
 use matriarch_core::leader::reports::Evaluation;
 
 /// The disabled protection. A mutation changes the model, or the inputs and outputs of the decision code; the product has no
@@ -221,6 +221,7 @@ pub fn promote_anyway(state: &State, ended: bool, evaluation: &mut Evaluation) {
             min_wal: None,
         };
         evaluation.rule = "switchover";
+        evaluation.kind = RuleKind::Planned;
         evaluation.verdict = Verdict::Propose(act, "it was asked for".to_owned());
     }
 }

@@ -14,7 +14,7 @@ use super::remote::{ClusterId, ClusterRole, Handover};
 use super::state::State;
 use super::sync::{Quorum, Sync};
 use super::wal::{Timeline, WalEnd};
-use super::{Leveled, Refusal, refusal};
+use super::{KnownRule, Leveled, Refusal, refusal};
 
 /// Applies `command` from a log entry written under `vote`. A command that is stale or refused changes nothing but the level.
 pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
@@ -36,7 +36,7 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
             ..Handover::default()
         };
     }
-    if command.rule == super::IMPAIRED_RULE {
+    if KnownRule::named(&command.rule) == Some(KnownRule::Impaired) {
         next.impaired_at_ms = Some(command.at_ms);
         next.impaired_timeline = state.timeline();
     }

@@ -15,9 +15,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
-/// The name of the rule that puts a restored copy into production, in the log and the history.
-pub const RESTORE_RULE: &str = "restore";
-
 /// One of the two repositories that a cluster can have, by its name in pgBackRest's options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Repo {
@@ -472,9 +469,7 @@ impl State {
 
     /// The timeline that the last restore or rollback of the whole cluster began.
     pub fn last_restore(&self) -> Option<&Promotion> {
-        self.timelines
-            .iter()
-            .rfind(|promotion| promotion.rule == RESTORE_RULE)
+        self.timelines.iter().rfind(|promotion| promotion.is_restore())
     }
 
     /// Whether this timeline was the cluster's before its last restore.

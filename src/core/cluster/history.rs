@@ -2,6 +2,7 @@
 
 use super::command::{Act, Command};
 use super::ids::{Epoch, Incarnation, MemberName};
+use super::known_rule::KnownRule;
 use super::primacy::Origin;
 use super::state::State;
 use super::wal::{Lsn, Timeline};
@@ -26,6 +27,13 @@ pub struct Promotion {
     pub rule: String,
     /// Wall-clock time of the decision, milliseconds since 1970; for people, never compared.
     pub at_ms: u64,
+}
+
+impl Promotion {
+    /// Whether it has put a restored copy into production, or has undone that.
+    pub fn is_restore(&self) -> bool {
+        KnownRule::named(&self.rule) == Some(KnownRule::Restore)
+    }
 }
 
 /// A change of primacy and the rule that decided it, for people.
@@ -93,12 +101,12 @@ impl State {
 impl Event {
     /// Whether the rule of this election promotes only a standby that has all WAL of the stopped primary.
     pub fn has_all_wal(&self) -> bool {
-        COMPLETE.contains(&self.rule.as_str())
+        KnownRule::named(&self.rule).is_some_and(KnownRule::needs_all_wal)
     }
 
     /// Whether an operator has abandoned the other members, which may have gone on.
     pub fn is_recovery(&self) -> bool {
-        self.rule == super::survivor::RULE
+        KnownRule::named(&self.rule) == Some(KnownRule::Recovered)
     }
 
     /// The change in one line, such as `failover from a to b: ...; no acknowledged commit was lost`.
@@ -143,9 +151,6 @@ impl PrimaryChange {
         }
     }
 }
-
-/// Rules that promote a standby only if it has all WAL of the stopped primary.
-const COMPLETE: [&str; 2] = ["switchover", "promote-caught-up"];
 
 /// Adds what `command` has done to the history. It is called only for a command that changes the state otherwise, so the revisions are the
 /// same in every version.
@@ -200,11 +205,12 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
         command.act,
         Act::Procedure { .. } | Act::Restore { .. } | Act::ChangeVersion { .. }
     );
+    let rule = KnownRule::named(&command.rule);
     let is_planned = match (begun, requested) {
         (Some(asked), Some(cause)) => {
-            !asked.failover && cause.rule != super::IMPAIRED_RULE && fence.is_none()
+            !asked.failover && KnownRule::named(&cause.rule) != Some(KnownRule::Impaired) && fence.is_none()
         }
-        _ => is_procedure || command.rule == "restart-requested" || old.primacy.is_standby(),
+        _ => is_procedure || rule == Some(KnownRule::RestartRequested) || old.primacy.is_standby(),
     };
     let commits = synchronous_commit(&old.config);
     let may_lose_commits = match origin {
@@ -215,7 +221,7 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
         _ if old.primacy.is_standby() => old.inherited_wal.is_none(),
         Origin::Restart => !is_planned && matches!(commits.as_str(), "off" | "false" | "no" | "0"),
         Origin::Promotion if !is_planned && !super::waits_for_standbys(&commits) => true,
-        Origin::Promotion if COMPLETE.contains(&command.rule.as_str()) => false,
+        Origin::Promotion if rule.is_some_and(KnownRule::needs_all_wal) => false,
         Origin::Promotion => !old.sync.is_on() || begun.is_some_and(|asked| asked.accept_loss),
         _ => false,
     };

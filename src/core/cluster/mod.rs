@@ -18,6 +18,7 @@ mod error;
 pub mod facts;
 pub mod history;
 pub mod ids;
+mod known_rule;
 pub mod level;
 pub mod local_observations;
 pub mod member;
@@ -45,7 +46,7 @@ pub use crate::{permanent, refusal, transient};
 pub use activity::Activity;
 pub use archive::{ArchiveReport, WalFile};
 pub use backup::{
-    Backup, BackupRecord, BackupRequest, RESTORE_RULE, ReadBack, Recovered, RecoveryTarget, Replaced, Repo,
+    Backup, BackupRecord, BackupRequest, ReadBack, Recovered, RecoveryTarget, Replaced, Repo,
     RepositorySpace, RepositoryStatus, Restore, RestoreAttempt, RestoreMode, RestorePhase, RestorePlan,
     RestoredCopy, TestedBackup, is_in_future, utc,
 };
@@ -56,6 +57,7 @@ pub use error::{Failure, Refusal};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Lineage, PrimaryChange, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
+pub use known_rule::KnownRule;
 pub use level::{FIRST_LEVEL, LEVEL, Leveled};
 pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
@@ -92,7 +94,7 @@ pub use settings::{
 pub use site_token::SiteToken;
 pub use slot_names::{ARCHIVE_SLOT, is_internal_slot, is_reserved_slot, name_conflict, slot_name};
 pub use state::State;
-pub use switchover::{IMPAIRED_RULE, ScheduledTime, Switchover, SwitchoverUnderWay};
+pub use switchover::{ScheduledTime, Switchover, SwitchoverUnderWay};
 pub use sync::{Quorum, Sync, waits_for_standbys};
 pub use wal::{Lsn, Timeline, WalEnd};
 pub use wal_check::{WalCheck, WalStatus};

@@ -2,6 +2,7 @@
 
 use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
+use super::known_rule::KnownRule;
 use super::member::{Endpoint, MemberInfo};
 use super::monitoring::Monitoring;
 use super::procedure::MemberProgress;
@@ -669,10 +670,15 @@ pub struct LeaderStatus {
 }
 
 impl LeaderStatus {
+    /// The rule that decided, if decisions depend on it.
+    pub fn known_rule(&self) -> Option<KnownRule> {
+        KnownRule::named(&self.rule)
+    }
+
     /// The status while this node has found no Raft group, for this reason.
     pub fn without_group(why: &str) -> Self {
         Self {
-            rule: "no-group".to_owned(),
+            rule: KnownRule::NoGroup.name().to_owned(),
             reason: format!(
                 "{why}. Hint: start the missing nodes; if the old Raft group is permanently lost, `matriarch bootstrap` creates \
                  a new one from the most advanced data"

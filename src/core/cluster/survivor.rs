@@ -9,10 +9,8 @@ use super::report::Fork;
 use super::state::State;
 use super::wal::Timeline;
 use super::wal_check::WalStatus;
-use super::{Refusal, RestorePhase, refusal};
+use super::{KnownRule, Refusal, RestorePhase, refusal};
 
-/// Name of the rule in the history.
-pub(super) const RULE: &str = "recovered";
 /// Timeline IDs that a recovery skips, because the other members may have used them without archiving them yet. Each member skips a
 /// different multiple, in case another survivor was recovered first. The members' data does not depend on this: see [`State::lineage`].
 const SKIPPED_TIMELINES: u32 = 10;
@@ -238,7 +236,7 @@ impl State {
             revision: self.revision.0,
             epoch: self.epoch,
             member: Some(me.clone()),
-            rule: RULE.to_owned(),
+            rule: KnownRule::Recovered.name().to_owned(),
             reason,
             at_ms,
             change,

@@ -3,9 +3,6 @@
 use super::ids::{Epoch, MemberName, Revision};
 use serde::{Deserialize, Serialize};
 
-/// The name of the rule that begins the replacement of an impaired primary.
-pub const IMPAIRED_RULE: &str = "primary-impaired";
-
 /// A switchover or failover that is scheduled or under way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switchover {

@@ -20,7 +20,7 @@ use super::switchover::{self, choose_candidate};
 use super::view::View;
 use crate::backoff::Backoff;
 use crate::cluster::{
-    ArchiveReport, Epoch, Lsn, Member, MemberName, Moment, Origin, Timeline, WalEnd, WalFile,
+    ArchiveReport, Epoch, KnownRule, Lsn, Member, MemberName, Moment, Origin, Timeline, WalEnd, WalFile,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -648,7 +648,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
         && state
             .events
             .last()
-            .is_some_and(|event| event.rule == super::rules::SWITCHOVER);
+            .is_some_and(|event| KnownRule::named(&event.rule) == Some(KnownRule::Switchover));
     let canceled_at = was_cancelled.then_some(view.held_since);
     let canceled_at = canceled_at.or(state.canceled_switchover.as_ref().map(|_| view.switchover_since));
     let is_due = canceled_at.is_none_or(|at| view.now.since(at) >= COLLISION_RETRY_MS);

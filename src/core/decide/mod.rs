@@ -1,6 +1,6 @@
 //! Decisions as pure functions, without clock or I/O.
 //!
-//! `rules::plan` decides for the cluster and runs only on the Raft leader. `duty::duty` decides for one node and may
+//! `rules::decide` decides for the cluster and runs only on the Raft leader. `duty::duty` decides for one node and may
 //! only be stricter; `node::duty_rules` has its exceptions.
 //! `rejoin::rejoin` decides how an existing data directory becomes a standby. All inputs are
 //! arguments, so that the daemon, the tests and a simulator call the same code.

@@ -15,7 +15,7 @@ use super::{
     switchover, sync, upkeep, wal_check,
 };
 use crate::cluster::{
-    Act, Epoch, IMPAIRED_RULE, MemberName, Moment, PostgresState, Role, SyncMode, Timeline, WalEnd,
+    Act, Epoch, KnownRule, MemberName, Moment, PostgresState, Role, SyncMode, Timeline, WalEnd,
 };
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
@@ -41,15 +41,29 @@ pub struct Rule {
     pub description: &'static str,
     /// Returns the verdict; `None` leaves the decision to the next rule.
     pub evaluate: fn(&View<'_>) -> Option<Verdict>,
-    /// Whether it waits for reports that this leader may never receive while another voter does. If the wait lasts, Raft
-    /// leadership is transferred: a permanent partition between two of three nodes must not keep the third from leading.
-    pub is_stuck: bool,
+    /// How the leader treats its verdicts.
+    pub kind: RuleKind,
 }
 
-/// The name of the rule that applies when nothing is to be done.
-pub const HEALTHY: &str = "primary-running";
-/// The name of the rule that carries out a switchover.
-pub const SWITCHOVER: &str = "switchover";
+/// What a rule's verdict means to the leader, apart from the act that it proposes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuleKind {
+    /// None of the others. A change of primary is logged as a warning.
+    Ordinary,
+    /// Nothing is to be done: the leader evaluates less often, and may move to a better node.
+    Healthy,
+    /// It waits for reports that this leader may never receive while another voter does. If the wait lasts, Raft
+    /// leadership is transferred: a permanent partition between two of three nodes must not keep the third from leading.
+    Stuck,
+    /// It changes or restarts the primary on request, which is no cause for a warning.
+    Planned,
+    /// Whatever it proposes is logged as a warning.
+    Alarming,
+    /// Its reason contains the remaining time, so it differs at each evaluation and is not logged.
+    Countdown,
+    /// It waits for the first primary, and the log reminds the operator of that.
+    Bootstrap,
+}
 
 /// The rules, in order.
 pub const RULES: &[Rule] = &[
@@ -57,306 +71,306 @@ pub const RULES: &[Rule] = &[
         name: "register",
         description: "Records a new member, or a change in a member's registration.",
         evaluate: upkeep::register,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "unreplicated-commits",
         description: "The primary acknowledged commits without its standbys after its settings were changed externally: only it \
             may be elected until standbys have these commits.",
         evaluate: sync::alone,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "settle-ttl",
         description: "All leases with an earlier, longer ttl have expired: failover waits only for the current ttl.",
         evaluate: upkeep::settle_ttl,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "lengthen-ttl",
         description: "Members report scheduling delays, or a voter is distant: increase the ttl before a lease expires.",
         evaluate: upkeep::lengthen_ttl,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "shorten-ttl",
         description: "Members have reported no scheduling delays for a minute: decrease the ttl, down to the configured value.",
         evaluate: upkeep::shorten_ttl,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "initialized",
         description: "The database cluster has been initialized: record its system identifier.",
         evaluate: upkeep::initialized,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "promoted",
         description: "The new primary has reached its timeline: record the timeline switch in the history.",
         evaluate: upkeep::promoted,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "lost-wal",
         description: "The stopped primary lacks WAL that it is known to have written: do not make it primary again with this data.",
         evaluate: wal_check::lost,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "compare-wal",
         description: "A standby's WAL was compared with the primary's: if they match, let it stream; otherwise leave its data unchanged until an operator decides.",
         evaluate: wal_check::compare,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "sync-settled",
         description: "The primary confirmed that the newest synchronous set has all acknowledged commits: elections need only that set.",
         evaluate: sync::settled,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "resumed",
         description: "The primary confirmed the end of the pause, and will stop if its lease expires: lease expiry permits a failover \
             again.",
         evaluate: pause::resumed,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "switchover-timeout",
         description: "The standbys do not catch up for a switchover, or it or a manual failover has not completed in time: cancel it.",
         evaluate: switchover::stale,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "demote-cluster",
         description: "Another cluster was promoted in place of this one, or an operator ran demote-cluster --offline: set standby_cluster.",
         evaluate: standby_cluster::demote,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "remote-cluster",
         description: "A cluster that follows this one, or that this one follows, is new or has changed: record its role and addresses.",
         evaluate: standby_cluster::record,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "standby-cluster",
         description: "standby_cluster was set or removed: stop the primary and make it the standby leader, or promote the \
             standby leader.",
         evaluate: standby_cluster::standby,
-        is_stuck: false,
+        kind: RuleKind::Planned,
     },
     Rule {
         name: "bootstrap",
         description: "No database cluster is recorded: adopt a running primary, else the most advanced data, else initialize an \
             empty directory. Without a running primary, all members must be reachable.",
         evaluate: bootstrap::bootstrap,
-        is_stuck: false,
+        kind: RuleKind::Bootstrap,
     },
     Rule {
-        name: SWITCHOVER,
+        name: KnownRule::Switchover.name(),
         description: "The primary stopped for a switchover: promote the candidate if it has received all WAL, else restart the primary.",
         evaluate: switchover::switchover,
-        is_stuck: false,
+        kind: RuleKind::Planned,
     },
     Rule {
         name: "manual-failover",
         description: "An operator named a candidate: promote it after the primary has stopped or its lease has expired. \
             Possible data loss must be accepted explicitly.",
         evaluate: switchover::failover,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
-        name: "restart-requested",
+        name: KnownRule::RestartRequested.name(),
         description: "The primary stopped for a requested restart, or for a cutover that was abandoned: start it again.",
         evaluate: restart_requested,
-        is_stuck: false,
+        kind: RuleKind::Planned,
     },
     Rule {
         name: "paused",
         description: "The primary is unavailable and the cluster is paused: no automatic failover.",
         evaluate: pause::paused,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
-        name: "promote-caught-up",
+        name: KnownRule::PromoteCaughtUp.name(),
         description: "The primary stopped, and a standby has received all of its WAL: promote that standby without data loss.",
         evaluate: promote_caught_up,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "restart-in-place",
         description: "The primary stopped, its node is reachable, and no standby with all acknowledged commits would be \
             ready sooner: restart it.",
         evaluate: restart_in_place,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "promote-best-standby",
         description: "The primary stopped and cannot be restarted: promote the best standby.",
         evaluate: best_standby,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "promote-after-fence",
         description: "The standbys that stopped streaming from the failed primary together have every acknowledged commit: promote the \
             most advanced.",
         evaluate: fence::proven,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "restart-former-primary",
         description: "Too few standbys are available for a failover, and the former primary is reachable: restart it, because it has all commits.",
         evaluate: fence::holder_returned,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "await-standbys",
         description: "Too few standbys have stopped streaming from the failed primary and reported their WAL positions: wait for more.",
         evaluate: fence::await_standbys,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
-        name: IMPAIRED_RULE,
+        name: KnownRule::Impaired.name(),
         description: "The primary has failed a self-test for primary_hang_timeout, while a standby has passed it: start a failover, or a \
             switchover if only its client link is down.",
         evaluate: impaired::replace,
-        is_stuck: false,
+        kind: RuleKind::Alarming,
     },
     Rule {
         name: "sync-set",
         description: "The synchronous standbys must change: record the new set for elections first, then configure PostgreSQL.",
         evaluate: sync::changed,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "resume-strict",
         description: "synchronous_mode_strict is suspended, and a synchronous standby is confirmed: end the suspension.",
         evaluate: super::sync_defaults::resume,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "remove-member",
         description: "An operator removed a member, and it is no longer in a synchronous set: complete the removal.",
         evaluate: upkeep::remove_member,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "standby-unfit",
         description: "A standby has been unreachable, lagging or not replicating from a running primary for 10 s: exclude it \
             from promotion.",
         evaluate: followers::became_unfit,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "standby-fit",
         description: "A standby has caught up with the primary: make it eligible for promotion again.",
         evaluate: followers::became_fit,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "compare-collations",
         description: "A standby whose collations sort differently from the primary's is recorded, and is not promoted automatically.",
         evaluate: collation::compare,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "await-promotion",
         description: "The elected primary is reachable but has not started as primary: wait, then transfer Raft leadership in \
             case it cannot receive this leader's responses.",
         evaluate: await_promotion,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
         name: "scheduled-switchover",
         description: "A scheduled switchover is due: start it, or cancel it if it is not possible.",
         evaluate: switchover::due,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "timeline-collision",
         description: "The WAL archive holds another server's timeline with the primary's timeline ID: switch over to start a \
             new timeline.",
         evaluate: archive::collision,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "failback",
         description: "The primary is outside preferred_site, and a standby there has been streaming for failback_after: switch over to it.",
         evaluate: sites::failback,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "resuming",
         description: "The pause has ended, but the primary has not confirmed that it will stop if its lease expires: wait, then \
             transfer Raft leadership.",
         evaluate: pause::resuming,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
-        name: HEALTHY,
+        name: KnownRule::Healthy.name(),
         description: "The primary is renewing its lease: no action.",
         evaluate: healthy,
-        is_stuck: false,
+        kind: RuleKind::Healthy,
     },
     Rule {
         name: "fence",
         description: "The primary is unavailable, and enough standbys are reachable to find all acknowledged commits: disconnect them \
             from it and start the failover.",
         evaluate: fence::fence,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "failover-blocked",
         description: "Replication is synchronous, and too few members are reachable to find all acknowledged commits: do not fail over.",
         evaluate: fence::unprovable,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
         name: "lease-unknown",
         description: "The primary is unreachable and has not confirmed the end of the pause, so it may still accept writes: wait, then \
             transfer Raft leadership.",
         evaluate: deadline_unknown,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
         name: "await-lease-expiry",
         description: "The primary is unreachable, but its lease may still be valid: wait.",
         evaluate: lease_running,
-        is_stuck: false,
+        kind: RuleKind::Countdown,
     },
     Rule {
         name: "await-former-primary",
         description: "After a cold start, wait up to primary_start_timeout for the former primary.",
         evaluate: await_former,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
     Rule {
         name: "await-candidate",
         description: "This Raft leader has already elected the best standby, which has not learned of it: wait, then transfer \
             Raft leadership.",
         evaluate: unaware,
-        is_stuck: true,
+        kind: RuleKind::Stuck,
     },
     Rule {
         name: "promote-after-lease",
         description: "The primary is unreachable and its lease has expired: promote the best standby.",
         evaluate: lease_over,
-        is_stuck: false,
+        kind: RuleKind::Ordinary,
     },
 ];
 
 /// Applies if no rule of the table does.
-const NO_CANDIDATE: Rule = Rule {
+pub(crate) static NO_CANDIDATE: Rule = Rule {
     name: "no-candidate",
     description: "no member can be promoted. Hint: `matriarch explain` shows the reason for each member",
     evaluate: |_| None,
-    is_stuck: true,
+    kind: RuleKind::Stuck,
 };
 
 /// The verdict of the first rule that applies. If none does, no member can be promoted.
-pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
-    let apply = |rule: &Rule| {
+pub fn decide(view: &View<'_>) -> (&'static Rule, Verdict) {
+    let apply = |rule: &'static Rule| {
         let verdict = (rule.evaluate)(view)?;
         // That epoch would never begin, and the end of the last one's WAL would no longer protect it.
         if let Verdict::Propose(Act::Restart { member, .. }, _) = &verdict
@@ -364,21 +378,16 @@ pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
         {
             return None;
         }
-        Some((rule.name, wal_check::verified(view, verdict)))
+        Some((rule, wal_check::verified(view, verdict)))
     };
-    let no_candidate = || {
-        (
-            NO_CANDIDATE.name,
-            Verdict::Wait(NO_CANDIDATE.description.to_owned()),
-        )
-    };
+    let no_candidate = || (&NO_CANDIDATE, Verdict::Wait(NO_CANDIDATE.description.to_owned()));
     RULES.iter().find_map(apply).unwrap_or_else(no_candidate)
 }
 
-/// [`Rule::is_stuck`] of the rule with this name; false for any other name, such as that of a procedure.
-pub fn is_stuck(name: &str) -> bool {
-    let mut rules = RULES.iter().chain([&NO_CANDIDATE]);
-    rules.any(|rule| rule.name == name && rule.is_stuck)
+/// The same as [`decide`], with only the rule's name.
+pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
+    let (rule, verdict) = decide(view);
+    (rule.name, verdict)
 }
 
 pub(super) fn wait(reason: impl Into<String>) -> Option<Verdict> {

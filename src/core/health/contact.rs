@@ -1,14 +1,16 @@
 //! The conditions of a node that the Raft leader does not answer.
 
-use crate::cluster::{Code, Condition, Facts, Moment};
+use crate::cluster::{Code, Condition, Facts, KnownRule, Moment};
 
 pub(super) fn check(facts: &Facts, now: Moment, found: &mut Vec<Condition>) {
     found.push(lost_contact(facts, now).unwrap_or_else(|| no_contact(facts)));
     // The only verdicts that a node reaches by itself.
-    let own = facts
-        .standing
-        .iter()
-        .filter(|standing| ["no-group", "group-conflict"].contains(&standing.rule.as_str()));
+    let own = facts.standing.iter().filter(|standing| {
+        matches!(
+            standing.known_rule(),
+            Some(KnownRule::NoGroup | KnownRule::GroupConflict)
+        )
+    });
     found.extend(own.map(|standing| {
         Condition::new(
             Code::NoPrimary,

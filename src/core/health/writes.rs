@@ -1,7 +1,7 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
 use super::{Evidence, list, measurements, other_clusters, running, server};
-use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
+use crate::cluster::{Code, Condition, KnownRule, MemberName, Quorum, Severity, Topic};
 use core::net::IpAddr;
 use std::collections::BTreeSet;
 
@@ -154,7 +154,7 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
         (Some(leader), ..) if running(leader).is_some() && !facts.state.sync.is_settled() => {
             format!("{} is waiting for its synchronous standbys", leader.member())
         }
-        (Some(leader), _, Some(standing)) if standing.rule == crate::decide::rules::HEALTHY => {
+        (Some(leader), _, Some(standing)) if standing.known_rule() == Some(KnownRule::Healthy) => {
             let state = leader
                 .postgres
                 .as_ref()

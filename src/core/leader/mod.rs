@@ -17,7 +17,7 @@ pub mod switchover_outcome;
 pub use reachability::{ANSWER_MS, VoterAnswer};
 
 use crate::cluster::{Act, Command, MemberName, Moment, Settings, State};
-use crate::decide::rules::{self, Verdict};
+use crate::decide::rules::{RuleKind, Verdict};
 use crate::decide::view::SilentHolder;
 use crate::decide::{fence, lease, sites};
 pub use decision::Decision;
@@ -234,13 +234,12 @@ impl Core {
         let line = match &evaluation.verdict {
             Verdict::Propose(_, reason) => Some(reason.clone()),
             Verdict::Wait(reason) => {
-                // The remaining lease time in the reason changes each time, so only the rule is compared.
-                let line = match rule {
-                    "await-lease-expiry" => rule.to_owned(),
+                let line = match evaluation.kind {
+                    RuleKind::Countdown => rule.to_owned(),
                     _ => format!("{rule}: {reason}"),
                 };
-                let is_due = match rule {
-                    "bootstrap" => self.throttle.should_remind(&line, now),
+                let is_due = match evaluation.kind {
+                    RuleKind::Bootstrap => self.throttle.should_remind(&line, now),
                     _ => self.throttle.should_log(&line, now),
                 };
                 is_due.then(|| format!("no action: {line}"))
@@ -253,9 +252,9 @@ impl Core {
             warns: match &evaluation.verdict {
                 Verdict::Propose(Act::CancelSwitchover { .. } | Act::Fence { .. }, _) => true,
                 Verdict::Propose(Act::Promote { .. } | Act::Elect { .. } | Act::Restart { .. }, _) => {
-                    ![rules::SWITCHOVER, "restart-requested", "standby-cluster"].contains(&rule)
+                    evaluation.kind != RuleKind::Planned
                 }
-                _ => proposes && rule == crate::cluster::IMPAIRED_RULE,
+                _ => proposes && evaluation.kind == RuleKind::Alarming,
             },
         })
     }
@@ -303,8 +302,7 @@ impl Core {
         evaluation: &Evaluation,
         observation: &LeaderObservation<'_>,
     ) -> Option<Action> {
-        let rule = evaluation.rule;
-        if !rules::is_stuck(rule) {
+        if evaluation.kind != RuleKind::Stuck {
             self.stuck_since = None;
         } else if observation
             .now
@@ -323,7 +321,9 @@ impl Core {
         }
         // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
         // first lease would wait for the next leader, and so would the virtual IP.
-        let settled = rule == rules::HEALTHY && observation.state.is_confirmed() && !evaluation.is_vip_vacant;
+        let settled = evaluation.kind == RuleKind::Healthy
+            && observation.state.is_confirmed()
+            && !evaluation.is_vip_vacant;
         let holder = observation.state.primacy.holder();
         let is_new = observation.now.since(self.leads_since?) < NEW_LEADER_MS;
         let is_due = settled && !is_new && observation.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
@@ -371,11 +371,14 @@ fn patience_ms(state: &State) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decide::rules::{NO_CANDIDATE, RULES};
     use crate::decide::script::Scenario;
 
     fn evaluation(rule: &'static str) -> Evaluation {
+        let mut rows = RULES.iter().chain([&NO_CANDIDATE]);
         Evaluation {
             rule,
+            kind: rows.find(|row| row.name == rule).unwrap().kind,
             verdict: Verdict::Wait(String::new()),
             vote: crate::cluster::Vote { term: 1, node: 1 },
             wants_news: false,
@@ -446,7 +449,7 @@ mod tests {
             let actions = core.step(
                 Some(Evaluation {
                     is_vip_vacant,
-                    ..evaluation(rules::HEALTHY)
+                    ..evaluation("primary-running")
                 }),
                 &observation,
             );

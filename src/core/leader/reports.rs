@@ -4,7 +4,7 @@ use crate::cluster::{
     Act, AgedReport, Epoch, EpochClaim, LeaderStatus, LeaseGrant, MemberInfo, MemberName, Moment, Report,
     Revision, Settings, State, UncoveredSessions, Vote,
 };
-use crate::decide::rules::{self, Verdict};
+use crate::decide::rules::{self, RuleKind, Verdict};
 use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, leads, streams};
 use crate::decide::vip::{self, VipGrant};
 use crate::decide::{candidate, lease, sites};
@@ -228,6 +228,8 @@ pub struct Agreed<'a> {
 pub struct Evaluation {
     /// The rule that fired.
     pub rule: &'static str,
+    /// How the leader treats it.
+    pub kind: RuleKind,
     /// Its verdict.
     pub verdict: Verdict,
     /// The Raft vote under which this node led.
@@ -544,9 +546,13 @@ impl MemberReports {
         }
         let (vote, view) = inner.view(agreed, now, wall_ms)?;
         let (next, procedures) = procedure::plan(&view, &inner.phases);
-        let (rule, verdict) = match (rules::plan(&view), next) {
-            ((_, Verdict::Wait(_)), Some(next)) => (next.rule, Verdict::Propose(next.act, next.reason)),
-            (decided, _) => decided,
+        let (rule, kind, verdict) = match (rules::decide(&view), next) {
+            ((_, Verdict::Wait(_)), Some(next)) => (
+                next.rule,
+                RuleKind::Ordinary,
+                Verdict::Propose(next.act, next.reason),
+            ),
+            ((rule, verdict), _) => (rule.name, rule.kind, verdict),
         };
         let verdict = supported_by_all(state, verdict);
         let holder = state.primacy.holder().and_then(|holder| view.fresh(holder));
@@ -573,7 +579,7 @@ impl MemberReports {
         let patience = view.shortest_limit_ms();
         let is_late = view.required_ttl_ms() >= state.ttl_ms;
         let left = |received: &ReceivedReport| patience.saturating_sub(now.since(received.at));
-        let calm = rule == crate::decide::rules::HEALTHY
+        let calm = kind == RuleKind::Healthy
             && !is_pausing
             && inner.reports.values().all(|received| left(received) > CALM_MS);
         let standing = LeaderStatus {
@@ -606,6 +612,7 @@ impl MemberReports {
             write_pauses: measured.filter(is_missing).collect(),
             had_weak_commits: inner.had_weak_commits,
             rule,
+            kind,
             verdict,
             vote,
             wants_news,

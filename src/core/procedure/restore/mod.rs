@@ -21,7 +21,7 @@ use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, refus
 use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
 use crate::cluster::RestorePhase::{Archive, CleanUp, Cutover, Exchange, Prepare, Ready, Seal, Serving};
 use crate::cluster::{
-    Act, Backup, BackupRequest, Failure, MemberName, Procedure, Promotion, Quorum, RESTORE_RULE, ReadBack,
+    Act, Backup, BackupRequest, Failure, KnownRule, MemberName, Procedure, Promotion, Quorum, ReadBack,
     RecoveryTarget, Refusal, Replaced, Restore, RestoreAttempt, RestoreMode, RestorePhase, RestorePlan,
     RestoredCopy, State, SyncMode, TestedBackup, Timeline, WalEnd, Work, refusal, transient,
 };
@@ -36,7 +36,7 @@ pub(super) fn kind(restore: &Restore) -> &'static str {
     if restore.plan.mode == RestoreMode::Test {
         "restore-test"
     } else {
-        RESTORE_RULE
+        KnownRule::Restore.name()
     }
 }
 
@@ -376,7 +376,7 @@ fn is_overtaken(restore: &Restore, state: &State) -> bool {
 /// The timeline that leads through the target: for a time, the last one before the next restore.
 pub(super) fn source_timeline(plan: &RestorePlan, state: &State) -> Timeline {
     let is_later_restore = |promotion: &Promotion| {
-        promotion.rule == RESTORE_RULE
+        promotion.is_restore()
             && matches!(plan.target, RecoveryTarget::Time(us) if us / 1_000 < promotion.at_ms.cast_signed())
     };
     let before = state
@@ -552,7 +552,7 @@ fn complete(restore: &Restore, end: WalEnd, view: &View<'_>) -> Result<Step, Ref
             member: member.clone(),
             incarnation,
             epoch: state.epoch.next(),
-            rule: RESTORE_RULE.to_owned(),
+            rule: KnownRule::Restore.name().to_owned(),
             at_ms: view.wall_ms,
         },
         quorum: (settings.synchronous_mode != SyncMode::Off).then_some(alone),
