@@ -74,7 +74,8 @@ impl S3Server {
             .spawn()
             .expect("SeaweedFS starts");
         let settings = format!(
-            "  repository: s3://backups/cluster\n  s3: {{access_key: test, secret_key: {SECRET_KEY}, endpoint: 'localhost:{port}', cafile: {}}}\n",
+            "  repository: s3://backups/cluster\n  s3: {{access_key: test, secret_key: {SECRET_KEY}, endpoint: 'localhost:{port}', \
+             cafile: {}}}\n",
             cert.display()
         );
         let server = Self {

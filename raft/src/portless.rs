@@ -7,8 +7,8 @@
 //!
 //! Why this is safe: the member has no vote and stores nothing that counts as an acknowledgement. A voter only applies
 //! committed entries, so every state it sends was agreed. The member accepts only later states of its group, or those of a
-//! group that was recovered from it or replaces a vacant one, so it never goes back. Its state may be old, like that of a learner that is behind;
-//! decisions that must not rest on an old state (a lease, an operator's request) are made by the leader anyway.
+//! group that was recovered from it or replaces a vacant one, so it never goes back. Its state may be old, like that of a learner that is
+//! behind; decisions that must not rest on an old state (a lease, an operator's request) are made by the leader anyway.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -67,7 +67,8 @@ pub(super) fn configure(
         && settings.backup_suspended != old.backup_suspended
     {
         return Err(refusal!(
-            "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. Hint: keep the key, or use `matriarch backup resume`"
+            "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. \
+             Hint: keep the key, or use `matriarch backup resume`"
         ));
     }
     check_slots(state, &old, &settings)?;

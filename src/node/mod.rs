@@ -6,8 +6,8 @@
 //!   results of operations -----------+                      +--> operations: initdb, start, promote, copy, rewind, stop
 //! ```
 //!
-//! [`matriarch_core::node`] holds every decision and nothing else: no clock, no file, no task. The [`driver`] collects an observation, has the
-//! core take a step, and carries out its actions in order. [`operations`] do the work on PostgreSQL; at most one runs at a
+//! [`matriarch_core::node`] holds every decision and nothing else: no clock, no file, no task. The [`driver`] collects an observation, has
+//! the core take a step, and carries out its actions in order. [`operations`] do the work on PostgreSQL; at most one runs at a
 //! time, apart from two that only serve a running primary and one on an auxiliary instance.
 //!
 //! The loop is level-triggered: every step recomputes the duty from what is true now, and events only make it run sooner.

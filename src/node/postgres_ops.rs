@@ -448,7 +448,8 @@ impl PostgresOps {
     }
 
     /// Like [`gone_within`](Self::gone_within), for a server that is shutting down. Ends streams of standbys that receive
-    /// nothing and logins that have stalled, because they would delay it. Once only the archiver is left, it waits for `archiver_ms` at most.
+    /// nothing and logins that have stalled, because they would delay it. Once only the archiver is left, it waits for `archiver_ms` at
+    /// most.
     ///
     /// # Errors
     /// Describes the limit that was exceeded.

@@ -347,7 +347,8 @@ impl<'a> ActiveImpairment<'a> {
                 let session = connect(address, &mut active.tasks)
                     .await
                     .map_err(|why| why.to_string())?;
-                let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=128 conv=fsync status=none; rm pgsql_tmp.busy'";
+                let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=128 conv=fsync \
+                    status=none; rm pgsql_tmp.busy'";
                 active
                     .tasks
                     .spawn(async move { drop(session.batch_execute(sql).await) });

@@ -48,7 +48,8 @@ fn check_one(key: i64, timeline: i32, group: &[&RegisterOp]) -> Vec<String> {
                 .iter()
                 .find(|other| other.observed == first.observed && other.wrote.is_some());
             wrong.push(format!(
-                "register {key} (timeline {timeline}): version {version} has two values: {first:?} and {op:?}; the first was acknowledged to {writer:?}"
+                "register {key} (timeline {timeline}): version {version} has two values: {first:?} and {op:?}; \
+                 the first was acknowledged to {writer:?}"
             ));
         }
     }

@@ -28,8 +28,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 /// The beginnings of the names of the faults that end none of Matriarch's processes.
-const SPARING: &str = "kill-postmaster kill-backend stop-daemon stop-guard stop-postmaster freeze- cut- isolate- one-way- half-open ring lossy \
-                       slow-link delay switchover clock-";
+const SPARING: &str = "kill-postmaster kill-backend stop-daemon stop-guard stop-postmaster freeze- cut- isolate- one-way- half-open ring \
+    lossy slow-link delay switchover clock-";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which each node changes the dynamic configuration.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
@@ -325,8 +325,8 @@ pub fn chart(samples: &[Sample], acknowledged: &[u64], (started, ended): (u64, u
         let label = left - 6.0;
         let _ = writeln!(
             svg,
-            "<text x='{left}' y='{}' font-weight='bold'>{name}</text><g text-anchor='end'><text x='{label}' y='{}'>{peak}</text>\
-             <text x='{label}' y='{bottom}'>0</text></g><rect x='{left}' y='{top}' width='{width}' height='{height}' fill='none' stroke='#ccc'/>",
+            "<text x='{left}' y='{}' font-weight='bold'>{name}</text><g text-anchor='end'><text x='{label}' y='{}'>{peak}</text><text \
+             x='{label}' y='{bottom}'>0</text></g><rect x='{left}' y='{top}' width='{width}' height='{height}' fill='none' stroke='#ccc'/>",
             top - 7.0,
             top + 10.0
         );

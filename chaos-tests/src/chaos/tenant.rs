@@ -54,7 +54,8 @@ const OPTIONS: &str = "-c statement_timeout=20s -c lock_timeout=5s -c idle_in_tr
 /// Prefixes of WAL messages. pg_waldump prints them as they are.
 const FORGED_LINES: [&str; 3] = [
     "x\nrmgr: Heap len (rec/tot): 24/ 24, tx: 0, lsn: 0/1000028, prev 0/0, desc: x",
-    "x\nrmgr: Transaction len (rec/tot):     34/    34, tx:        999, lsn: 0/01000028, prev 0/01000000, desc: COMMIT 2099-01-01 00:00:00.000000 UTC\n",
+    "x\nrmgr: Transaction len (rec/tot):     34/    34, tx:        999, lsn: 0/01000028, prev 0/01000000, desc: \
+     COMMIT 2099-01-01 00:00:00.000000 UTC\n",
     "x\npg_waldump: error: error in WAL record at 0/1000028: invalid record length at FF/0: wanted 24, got 0\n",
 ];
 /// The limit for one action, and for `status` to become known.

@@ -324,7 +324,8 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
     for node in &cluster.nodes {
         let since = node.postgres.sql("SELECT now()").await.unwrap();
         let sql = format!(
-            "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND query_start > '{since}' AND state = 'idle'"
+            "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND query_start > '{since}' AND \
+             state = 'idle'"
         );
         cluster
             .until("all proxies have the rules", STARTUP_S, async || {
@@ -416,7 +417,8 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
     });
     standby.command("reload --force").await;
     let has_changed_role = async || {
-        cluster.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND usename <> 'proxy'").await;
+        cluster.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND \
+            usename <> 'proxy'").await;
         cluster.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'proxy' AND backend_start < now() - interval '1 s'").await == "2"
     };
     cluster

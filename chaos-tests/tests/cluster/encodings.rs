@@ -123,13 +123,16 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     .await;
 
     // On a standby, only the daemon connects to them.
-    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname LIKE 'host=%') FROM pg_stat_database WHERE datid >= 16384 AND datname <> 'closed'";
+    let visited = "SELECT bool_and(xact_commit > 0) AND bool_or(datname LIKE 'host=%') FROM pg_stat_database WHERE datid >= 16384 AND \
+        datname <> 'closed'";
     let is_visited = async || cluster.nodes[standby].postgres.sql(visited).await.as_deref() == Ok("t");
     cluster
         .until("every database is checked", RETURN_S, is_visited)
         .await;
     await_measured(&cluster, standby).await;
-    let waiting = cluster.sql("SELECT count(*) FROM pg_locks WHERE NOT granted AND classid = 'pg_database'::regclass AND mode = 'RowExclusiveLock'");
+    let waiting = cluster.sql(
+        "SELECT count(*) FROM pg_locks WHERE NOT granted AND classid = 'pg_database'::regclass AND mode = 'RowExclusiveLock'",
+    );
     assert!(
         waiting.await.parse::<u32>().unwrap() <= 1,
         "logins pile up behind the lock"
@@ -341,8 +344,8 @@ async fn a_report_does_not_grow_with_the_texts_of_a_collation() {
     if icu.await == "0" {
         return;
     }
-    let create = "DO $$ BEGIN EXECUTE format('CREATE COLLATION long (provider = icu, locale = de, version = %L)', repeat('v', 300000)); END $$; \
-        SET client_min_messages = error; CREATE TABLE t (name text COLLATE long PRIMARY KEY)";
+    let create = "DO $$ BEGIN EXECUTE format('CREATE COLLATION long (provider = icu, locale = de, version = %L)', repeat('v', 300000)); \
+        END $$; SET client_min_messages = error; CREATE TABLE t (name text COLLATE long PRIMARY KEY)";
     cluster.sql(create).await;
     // A new database makes the daemon check all of them.
     cluster.sql("CREATE DATABASE later").await;

@@ -51,7 +51,8 @@ async fn in_quorum_mode_a_primary_that_does_not_answer_is_replaced_and_nothing_i
     assert_ne!(hang_under_load(&cluster, old, clients).await, old);
 }
 
-/// Freezes the primary's PostgreSQL, which must have ended when `resumed` completes. Returns the primary once the cluster is complete again.
+/// Freezes the primary's PostgreSQL, which must have ended when `resumed` completes. Returns the primary once the cluster is complete
+/// again.
 async fn hang(cluster: &TestCluster, old: usize, resumed: impl Future) -> usize {
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} were frozen");

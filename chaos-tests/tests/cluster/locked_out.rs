@@ -5,7 +5,8 @@ use matriarch_chaos::{Node, Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 
 /// What a healthy daemon holds: the connections of its probes and of short statements, and two spares.
-const CONNECTIONS: &str = "SELECT count(*) >= 4 FROM pg_stat_activity WHERE application_name = 'matriarch' AND backend_start < now() - interval '1 s'";
+const CONNECTIONS: &str = "SELECT count(*) >= 4 FROM pg_stat_activity WHERE application_name = 'matriarch' AND backend_start < now() - \
+    interval '1 s'";
 
 /// From now on every login of its daemon is refused.
 pub(crate) async fn lock_out(cluster: &TestCluster, node: &Node) {

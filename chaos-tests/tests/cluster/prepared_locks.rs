@@ -145,7 +145,8 @@ async fn predicate_locks_count_as_they_were_prepared() {
     for id in 0..14 {
         // The rollback releases the locks on the tables, but not the predicate locks.
         let sql = format!(
-            "BEGIN ISOLATION LEVEL SERIALIZABLE; SET LOCAL enable_seqscan = off; SAVEPOINT s; {read} ROLLBACK TO s; PREPARE TRANSACTION 's{id}'"
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; SET LOCAL enable_seqscan = off; SAVEPOINT s; {read} ROLLBACK TO s; \
+             PREPARE TRANSACTION 's{id}'"
         );
         match session.batch_execute(&sql).await {
             Ok(()) => accepted += 1,

@@ -124,7 +124,8 @@ async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
         .await
         .unwrap_err();
     processes::send(senders.1, nix::sys::signal::Signal::SIGHUP);
-    let has_fragment = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 1e6 AND (pg_last_wal_receive_lsn() - '0/0') % 16777216 = 0";
+    let has_fragment = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 1e6 AND (pg_last_wal_receive_lsn() - '0/0') % \
+        16777216 = 0";
     cluster
         .until("a part of the record", RETURN_S, async || {
             server(other).sql(has_fragment).await.as_deref() == Ok("t")

@@ -183,7 +183,8 @@ async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clien
     primary.sql(change).await.unwrap();
     let reconnect = "SET ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
     primary.sql(reconnect).await.unwrap();
-    let reads_passwords = "SET ROLE NONE; SELECT bool_or(query ~ 'rolpassword') FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    let reads_passwords = "SET ROLE NONE; SELECT bool_or(query ~ 'rolpassword') FROM pg_stat_activity WHERE application_name = \
+        'matriarch proxy'";
     let log_in = async || {
         let mut config = through(&cluster.nodes[new]);
         let (client, connection) = config.user("app").password("app").connect(NoTls).await.ok()?;

@@ -193,7 +193,11 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
             ))
             .await;
     }
-    cluster.sql(&format!("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY) TABLESPACE {space}; CREATE TABLE u AS SELECT 1 AS id")).await;
+    cluster
+        .sql(&format!(
+            "CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY) TABLESPACE {space}; CREATE TABLE u AS SELECT 1 AS id"
+        ))
+        .await;
     cluster.sql("INSERT INTO t SELECT generate_series(1, 1000)").await;
     cluster
         .sql(
@@ -467,7 +471,11 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     }
 
     // No standby is overwritten for a time behind a gap.
-    let lost = cluster.sql("SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current(), pg_sleep(1), pg_create_restore_point('lost')").await;
+    let lost = cluster
+        .sql(
+            "SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current(), pg_sleep(1), pg_create_restore_point('lost')",
+        )
+        .await;
     let behind = cluster.sql("SELECT now()::text").await;
     cluster.take_backup().await;
     let archive = cluster.dir().join(format!(

@@ -83,7 +83,8 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     lost.use_repository(None);
     lost.edit_files(|text| text.replace("\n  pg_hba:\n", &format!("\n{restricted}")));
     let use_pgbouncer = |cluster: &TestCluster, rules: &str| {
-        const SECTION: &str = "notify:\n  pgbouncer: {address: /nonexistent, username: pgbouncer_auth, password: s3cret, auth_query: true}\n";
+        const SECTION: &str = "notify:\n  pgbouncer: {address: /nonexistent, username: pgbouncer_auth, password: \
+            s3cret, auth_query: true}\n";
         cluster.edit_files(|text| format!("{}{SECTION}", text.replace(SECTION, "")));
         std::fs::write(
             cluster.nodes[0].file().with_file_name("pgbouncer-hba.conf"),

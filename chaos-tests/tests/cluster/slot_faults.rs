@@ -403,8 +403,8 @@ async fn the_slots_of_clients_follow_the_primary_and_are_lost_rather_than_skip_r
     }
     cluster
         .sql(
-            "SELECT pg_create_physical_replication_slot(name, name <> 'unused') FROM unnest('{barman,unused,own_ignored}'::name[]) AS name; \
-             INSERT INTO changes SELECT generate_series(1, 1000)",
+            "SELECT pg_create_physical_replication_slot(name, name <> 'unused') FROM unnest('{barman,unused,own_ignored}'::name[]) AS \
+             name; INSERT INTO changes SELECT generate_series(1, 1000)",
         )
         .await;
     cluster.nodes[first].command("restart --rolling --force").await;

@@ -159,8 +159,8 @@ async fn major_upgrade_cutover_and_rollback() {
          ALTER DATABASE postgres SET bytea_output = escape")
         .await
         .unwrap();
-    sql("ALTER DATABASE frozen SET client_encoding = LATIN1; CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
-         CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION audit(); ALTER EVENT TRIGGER audit ENABLE ALWAYS")
+    sql("ALTER DATABASE frozen SET client_encoding = LATIN1; CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN \
+        END'; CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION audit(); ALTER EVENT TRIGGER audit ENABLE ALWAYS")
         .await
         .unwrap();
     let (code, output) = operator.try_run(&format!("check --to {new}")).await;
@@ -314,8 +314,8 @@ async fn major_upgrade_cutover_and_rollback() {
         let before = cluster.await_converged(RETURN_S).await;
         let next_id = 1_000 * (changed + 1);
         let changes = format!(
-            "UPDATE deferred SET n = n + 1; UPDATE forced SET n = n + 1; SELECT setval('counted_id_seq', {next_id}, false); ALTER ROLE late \
-             VALID UNTIL '2099-01-01 00:00+02'"
+            "UPDATE deferred SET n = n + 1; UPDATE forced SET n = n + 1; SELECT setval('counted_id_seq', {next_id}, false); \
+             ALTER ROLE late VALID UNTIL '2099-01-01 00:00+02'"
         );
         cluster.nodes[before].postgres.sql(&changes).await.unwrap();
         println!("{}", operator.run(step).await);
@@ -350,7 +350,8 @@ async fn major_upgrade_cutover_and_rollback() {
         let given = cluster.nodes[primary].postgres.sql(next).await;
         assert_eq!(given, Ok(next_id.to_string()), "the position of the sequence");
         changed += 1;
-        let rows = "SELECT (SELECT n FROM deferred) || ' ' || (SELECT n FROM forced) || ' ' || rolsuper FROM pg_authid WHERE rolname = 'eve'";
+        let rows = "SELECT (SELECT n FROM deferred) || ' ' || (SELECT n FROM forced) || ' ' || rolsuper FROM pg_authid WHERE \
+            rolname = 'eve'";
         let rows = cluster.nodes[primary].postgres.sql(rows).await;
         assert_eq!(rows, Ok(format!("{changed} {changed} false")));
     }
@@ -541,7 +542,7 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
         return;
     };
     let contents = "CREATE EXTENSION amcheck; SELECT lo_from_bytea(4711, 'large'); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY); \
-                    CREATE TABLE big (id serial PRIMARY KEY, word text); INSERT INTO big (word) SELECT md5(n::text) FROM generate_series(1, 20000) n";
+        CREATE TABLE big (id serial PRIMARY KEY, word text); INSERT INTO big (word) SELECT md5(n::text) FROM generate_series(1, 20000) n";
     for sql in [
         contents,
         "VACUUM big",

@@ -90,7 +90,8 @@ async fn cluster_with_room_for(databases: usize) -> Option<(TestCluster, Operato
     options.parameters = vec![
         "shared_preload_libraries: pg_prewarm",
         "archive_mode: 'on'",
-        "archive_command: 'cd {dir}/data; A={dir}/../archive; test ! -e $A.broken || exit 1; mkdir -p $A; test ! -e $A/%f || cmp -s %p $A/%f || echo %f >>$A/overwritten; cp %p $A/%f.tmp && mv $A/%f.tmp $A/%f'",
+        "archive_command: 'cd {dir}/data; A={dir}/../archive; test ! -e $A.broken || exit 1; mkdir -p $A; \
+         test ! -e $A/%f || cmp -s %p $A/%f || echo %f >>$A/overwritten; cp %p $A/%f.tmp && mv $A/%f.tmp $A/%f'",
     ];
     options.postgresql =
         "  recovery_conf: {restore_command: 'cp {dir}/../archive/%f %p 2>/dev/null'}\n".to_owned();
@@ -190,7 +191,9 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
             })
             .await;
         operator.await_ready(&cluster).await;
-        shop.sql(&format!("UPDATE computed SET n = n + 1; DELETE FROM names WHERE name::text = '{name}'; INSERT INTO people VALUES ({round}, 'é')"));
+        shop.sql(&format!(
+            "UPDATE computed SET n = n + 1; DELETE FROM names WHERE name::text = '{name}'; INSERT INTO people VALUES ({round}, 'é')"
+        ));
         shop.sql(if round == 1 {
             "REFRESH MATERIALIZED VIEW totals"
         } else {
@@ -209,7 +212,8 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
             shop.sql("GRANT app TO clerk WITH SET TRUE");
             operator.await_ready(&cluster).await;
         }
-        let clerk = "SELECT pg_has_role(oid, 'app', 'USAGE'), rolvaliduntil, (SELECT md5(s::text) FROM sample s) FROM pg_roles WHERE rolname = 'clerk'";
+        let clerk = "SELECT pg_has_role(oid, 'app', 'USAGE'), rolvaliduntil, (SELECT md5(s::text) FROM sample s) FROM pg_roles WHERE \
+            rolname = 'clerk'";
         let privileges = shop.sql(clerk);
         let before = server.dump(&["--data-only", "--exclude-database=postgres"]);
         println!("{}", operator.run(&format!("{step} --force --verify")).await);
@@ -228,7 +232,8 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         );
         assert_eq!(shop.sql(clerk), privileges);
         let state = "SELECT concat_ws(' ', (SELECT headcount FROM totals), (SELECT count FROM unchanged), (SELECT twice FROM computed), \
-                     (SELECT tableowner FROM pg_tables WHERE tablename = 'inherited'), (SELECT extversion FROM pg_extension WHERE extname = 'citext'))";
+            (SELECT tableowner FROM pg_tables WHERE tablename = 'inherited'), (SELECT extversion FROM pg_extension WHERE extname \
+            = 'citext'))";
         assert_eq!(shop.sql(state), format!("{round} 0 {} {to} 1.4", 2 * round + 2));
         let status = await_condition(&cluster, primary, 2, Code::ArchiveIncomplete).await;
         assert!(status.contains("no backup leads to the present"), "{status}");
@@ -353,8 +358,8 @@ async fn background_workers_run_once_and_delay_no_cutover() {
     let (cluster, operator, _) = upgradable(options).await.unwrap();
     let primary = cluster.await_converged(RETURN_S).await;
     let server = Server::of(&cluster, primary, 18);
-    server.sql("CREATE EXTENSION pg_cron; CREATE EXTENSION pg_partman; CREATE TABLE runs (minute timestamptz DEFAULT date_trunc('minute', now())); \
-                SELECT cron.schedule('* * * * *', 'INSERT INTO runs DEFAULT VALUES')");
+    server.sql("CREATE EXTENSION pg_cron; CREATE EXTENSION pg_partman; CREATE TABLE runs (minute timestamptz DEFAULT date_trunc('minute', \
+        now())); SELECT cron.schedule('* * * * *', 'INSERT INTO runs DEFAULT VALUES')");
     let extensions = "SELECT extname, extversion FROM pg_extension ORDER BY 1";
     let versions = server.sql(extensions);
     operator.run("start --to 18").await;
@@ -463,7 +468,8 @@ async fn start_beside_a_long_reader(operator: &Operator, shop: &Server, new: u32
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     // A lock attempt lasts 50 ms.
-    shop.sql("DO $$ BEGIN FOR i IN 1..30 LOOP SET lock_timeout = '1s'; UPDATE keyless SET n = 0; COMMIT; PERFORM pg_sleep(0.1); END LOOP; END $$");
+    shop.sql("DO $$ BEGIN FOR i IN 1..30 LOOP SET lock_timeout = '1s'; UPDATE keyless SET n = 0; COMMIT; PERFORM pg_sleep(0.1); \
+        END LOOP; END $$");
     shop.sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = 'reader'");
     reading.join().unwrap().unwrap_err();
     while !operator.run("status").await.contains("\nReady") {
@@ -488,7 +494,8 @@ fn the_freeze_has_no_side_effects(cluster: &TestCluster, shop: &Server) {
             "{sql}"
         );
     }
-    let state = "SELECT (SELECT count(*) FROM parted) || ' ' || string_agg(indisvalid::text, ' ') FROM pg_index WHERE indrelid = 'outbox'::regclass";
+    let state = "SELECT (SELECT count(*) FROM parted) || ' ' || string_agg(indisvalid::text, ' ') FROM pg_index WHERE indrelid = \
+        'outbox'::regclass";
     assert_eq!(shop.sql(state), "200 true true");
     shop.with("user=app")
         .run("pg_dump", &["--file=/dev/null"])

@@ -38,7 +38,10 @@ async fn start(cluster: &mut TestCluster, new: u32) -> Server {
         "CREATE TABLESPACE fast LOCATION '{}/fast'",
         cluster.dir().display()
     ));
-    server.sql("CREATE EXTENSION amcheck; CREATE TABLE far (id serial PRIMARY KEY) TABLESPACE fast; INSERT INTO far SELECT FROM generate_series(1, 1000)");
+    server.sql(
+        "CREATE EXTENSION amcheck; CREATE TABLE far (id serial PRIMARY KEY) TABLESPACE fast; \
+         INSERT INTO far SELECT FROM generate_series(1, 1000)",
+    );
     server
 }
 
@@ -59,7 +62,7 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
     cluster.await_converged(RETURN_S).await;
     for node in &cluster.nodes {
         let sql = "SELECT concat_ws(' ', count(*), current_setting('server_version_num')::int / 10000, \
-                   (SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'), bt_index_check('far_pkey', true)) FROM far";
+            (SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'), bt_index_check('far_pkey', true)) FROM far";
         let expected = format!("{rows} {major} {}/fast ", cluster.dir().display());
         cluster
             .assert_eventually(&expected, RETURN_S, async || {
@@ -245,9 +248,9 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
 }
 
 async fn login_triggers_write_to_one_version(operator: &Operator, server: &Server) {
-    server.sql("CREATE TABLE logins (id serial PRIMARY KEY); CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS \
-                'BEGIN IF NOT pg_is_in_recovery() THEN INSERT INTO public.logins DEFAULT VALUES; END IF; END'; \
-                CREATE EVENT TRIGGER note ON login EXECUTE FUNCTION note()");
+    server.sql("CREATE TABLE logins (id serial PRIMARY KEY); CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql SECURITY \
+        DEFINER AS 'BEGIN IF NOT pg_is_in_recovery() THEN INSERT INTO public.logins DEFAULT VALUES; END IF; END'; \
+        CREATE EVENT TRIGGER note ON login EXECUTE FUNCTION note()");
     operator.run("start --to 18").await;
     let target = server.with(&format!("port={}", matriarch_chaos::addresses::POSTGRES_PORT + 1));
     let used = "SELECT last_value FROM logins_id_seq";

@@ -1,4 +1,5 @@
-//! Each guarantee (P1 to P13 and P15 in `docs/design.md`) and each procedure once, on the files of `matriarch init`. This is part of `make test`.
+//! Each guarantee (P1 to P13 and P15 in `docs/design.md`) and each procedure once, on the files of `matriarch init`. This is part of
+//! `make test`.
 //!
 //! Only addresses, paths and passwords are changed in those files; the timings are the ones that users get. Operators' actions go
 //! through the command line, and must succeed at the first attempt. Variants belong in `tests/cluster`.

@@ -211,7 +211,8 @@ fn stream(seed: u64) -> Vec<Step> {
                     "ALTER TABLE rows ALTER at TYPE timestamptz",
                     "ALTER TABLE rows ALTER at TYPE timestamp",
                     "ALTER TABLE rows ADD IF NOT EXISTS more int",
-                    "DROP TRIGGER IF EXISTS leaves ON rows; CREATE TRIGGER leaves AFTER INSERT ON rows FOR EACH ROW EXECUTE FUNCTION leaves()",
+                    "DROP TRIGGER IF EXISTS leaves ON rows; CREATE TRIGGER leaves AFTER INSERT ON rows FOR EACH ROW EXECUTE \
+                     FUNCTION leaves()",
                 ])
                 .to_owned(),
             ),

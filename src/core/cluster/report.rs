@@ -498,8 +498,8 @@ pub struct Report {
     /// The results of its self-tests.
     #[serde(default = "SelfTests::untested", deserialize_with = "SelfTests::or_untested")]
     pub self_tests: SelfTests,
-    /// Which of its last 32 reports each voter has answered late or not at all, as bits from the newest up, by Raft id; voters with none are
-    /// omitted. A leader that could not confirm its leadership counts as late.
+    /// Which of its last 32 reports each voter has answered late or not at all, as bits from the newest up, by Raft id; voters with none
+    /// are omitted. A leader that could not confirm its leadership counts as late.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub late_responses: BTreeMap<u64, u32>,
     /// The rule by which its duty differs from what follows from the agreed state, for people.

@@ -28,8 +28,8 @@ pub enum Test {
     Login,
     /// The interface of the virtual IP has a carrier, and the other members can connect to that address while this one has it.
     ClientLink,
-    /// A standby's TCP connection to the primary's PostgreSQL and, while that fails, to that of the other standbys. Received WAL counts as a
-    /// success. If WAL that the primary has does not arrive, the connection must also carry full-sized packets.
+    /// A standby's TCP connection to the primary's PostgreSQL and, while that fails, to that of the other standbys. Received WAL counts as
+    /// a success. If WAL that the primary has does not arrive, the connection must also carry full-sized packets.
     ReplicationLink,
     /// A test of a newer version.
     #[serde(other)]

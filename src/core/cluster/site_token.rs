@@ -60,7 +60,12 @@ impl FromStr for SiteToken {
                 to: to.parse().ok()?,
             })
         };
-        parsed().ok_or_else(|| refusal!(Invalid, "invalid token {text:?}. Hint: `matriarch site token` shows the token at the cluster that issued it"))
+        parsed().ok_or_else(|| {
+            refusal!(
+                Invalid,
+                "invalid token {text:?}. Hint: `matriarch site token` shows the token at the cluster that issued it"
+            )
+        })
     }
 }
 

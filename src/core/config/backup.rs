@@ -42,7 +42,8 @@ pub struct BackupConfig {
     pub stanza: String,
     /// The pgBackRest executable.
     pub binary: PathBuf,
-    /// The directory of the generated files and of the sockets of restored copies. It is beside the password file, which PostgreSQL's user can read.
+    /// The directory of the generated files and of the sockets of restored copies. It is beside the password file, which PostgreSQL's user
+    /// can read.
     pub dir: PathBuf,
     /// The directory in which restored copies are made; `None` for the default.
     pub copy_dir: Option<PathBuf>,

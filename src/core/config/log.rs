@@ -23,7 +23,8 @@ section! {
     ["type", Choice(&["plain", "json"]), Default("plain"), "Log output format: plain text or JSON."]
     json: bool = reader.choice(key) == Some("json");
 
-    ["format", Line, Optional("'%(asctime)s %(levelname)s: %(message)s'"), "Format of a log line, in the syntax of Python's logging module. Default: the value shown here. For JSON, a list of fields such as [asctime, {levelname: level}, message]."]
+    ["format", Line, Optional("'%(asctime)s %(levelname)s: %(message)s'"), "Format of a log line, in the syntax of Python's logging \
+        module. Default: the value shown here. For JSON, a list of fields such as [asctime, {levelname: level}, message]."]
     /// Format of a plain line.
     format: LogFormat = plain_format;
 
@@ -36,7 +37,8 @@ section! {
     ["static_fields", Table, Optional("{app: cluster1}"), "Fields added to every JSON log line."]
     static_fields: Vec<(String, serde_json::Value)> = static_fields(reader);
 
-    ["max_queue_size", Number(1, 1_000_000), Default("1000"), "Maximum number of log lines waiting to be written. Further lines are counted and dropped."]
+    ["max_queue_size", Number(1, 1_000_000), Default("1000"), "Maximum number of log lines waiting to be written. \
+        Further lines are counted and dropped."]
     queue: usize = reader.number(key).unwrap_or_default();
 
     ["dir", Path, Optional("/var/log/matriarch"), "Directory of the log file, patroni.log. If not set, messages go to standard error."]

@@ -1,7 +1,7 @@
 //! Converts a node file of Patroni into one for Matriarch, and reports what changes.
 //!
-//! The text is kept as it was written, comments included (only CRLF becomes LF): keys without effect do no harm, and keeping them simplifies a rollback. Only the missing
-//! section `raft:` is added, with what the operator has chosen.
+//! The text is kept as it was written, comments included (only CRLF becomes LF): keys without effect do no harm, and keeping them
+//! simplifies a rollback. Only the missing section `raft:` is added, with what the operator has chosen.
 
 use super::keys::{self, PEER_PORT, Support};
 use super::migration_effects::changed_effects;

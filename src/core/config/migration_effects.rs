@@ -16,7 +16,8 @@ pub(super) fn changed_effects(config: &Config, dcs: &Value) -> Vec<(&'static str
     let section = config.postgresql.as_ref();
     let watchdog = match (config.watchdog.mode, watchdog_timeout_s(settings.ttl_ms, config.watchdog.safety_margin_s)) {
         (WatchdogMode::Off, _) => None,
-        (_, None) => Some(format!("cannot be used, because a ttl of {ttl} is too short for its timeout. Hint: raise ttl, or set watchdog.mode: off")),
+        (_, None) => Some(format!("cannot be used, because a ttl of {ttl} is too short for its timeout. \
+            Hint: raise ttl, or set watchdog.mode: off")),
         (_, Some(seconds)) => is_short.then(|| format!(
             "with a ttl of {ttl}, its timeout is {seconds} s: if the primary's machine stalls for that long, it is reset. Hint: if it can \
              stall, choose a longer ttl, or set watchdog.mode: off; a daemon that hangs is fenced without a watchdog"
@@ -47,8 +48,8 @@ show_ms(if fences_early { settings.fence_after_ms } else { settings.ttl_ms }), s
         (
             "synchronous_mode_strict",
             settings.synchronous_mode != SyncMode::Off && !has("/synchronous_mode_strict"),
-            "is not set, so with three or more data nodes it becomes true: commits wait while there is no standby. Hint: to let the primary \
-             acknowledge them alone, set it to false under bootstrap.dcs".to_owned(),
+            "is not set, so with three or more data nodes it becomes true: commits wait while there is no standby. \
+             Hint: to let the primary acknowledge them alone, set it to false under bootstrap.dcs".to_owned(),
         ),
         ("loop_wait", has("/loop_wait"), "causes no waiting; failures are handled when they occur".to_owned()),
         ("retry_timeout", has("/retry_timeout"), "does not extend the primary's lease while the other nodes are unreachable".to_owned()),
@@ -61,12 +62,14 @@ show_ms(if fences_early { settings.fence_after_ms } else { settings.ttl_ms }), s
         (
             "ignore_slots",
             has("/ignore_slots") || has("/slots"),
-            "slots that are not configured are no longer dropped and follow the primary, so an unused one retains WAL; `matriarch status` reports it".to_owned(),
+            "slots that are not configured are no longer dropped and follow the primary, so an unused one retains WAL; \
+             `matriarch status` reports it".to_owned(),
         ),
         (
             "remove_data_directory_on_rewind_failure",
             !has("/postgresql/remove_data_directory_on_rewind_failure") && section.is_some_and(|it| it.remove_on_rewind_failure.is_none()),
-            "is not set, so a member that cannot be rewound is reinitialized automatically; its old data is kept until the copy is complete".to_owned(),
+            "is not set, so a member that cannot be rewound is reinitialized automatically; its old data is kept until the copy \
+             is complete".to_owned(),
         ),
     ];
     effects

@@ -41,7 +41,9 @@ section! {
     pub struct Haproxy in "notify.haproxy";
     fn read_fields(reader, key);
 
-    ["socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks."].fixed()
+    ["socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`): \
+        a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, \
+        HAProxy relies on its health checks."].fixed()
     sockets: Vec<SocketAddress> = socket_addresses(reader, key, None);
 
     ["backend", Text, Default("primary"), "Backend or listen section whose servers are named after the members."].fixed()
@@ -54,7 +56,9 @@ section! {
     pub struct Pgbouncer in "notify.pgbouncer";
     fn read_fields(reader, key, databases: Vec<String>);
 
-    ["address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of PgBouncer, or a list of them. PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, PgBouncer is not notified."].fixed()
+    ["address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of PgBouncer, or a list of them. \
+        PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, \
+        PgBouncer is not notified."].fixed()
     addresses: Vec<SocketAddress> = socket_addresses(reader, key, Some(PGBOUNCER_PORT));
 
     /// The port in the Unix socket's name.
@@ -66,13 +70,16 @@ section! {
     ["password", Secret, Optional("console-secret"), "Password of this user."].fixed()
     password: Option<Secret> = reader.secret(key);
 
-    ["auth_query", Flag, Default("false"), "Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, and are tested through PgBouncer."].fixed()
+    ["auth_query", Flag, Default("false"), "Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. \
+        The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, \
+        and are tested through PgBouncer."].fixed()
     auth_query: bool = reader.flag(key);
 
     ["databases", List, Optional("[app]"), "Databases to pause. Default: all."].fixed()
     databases: Vec<String> = databases;
 
-    ["hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed."].fixed()
+    ["hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "File for `%include` in pgbouncer.ini. Matriarch writes the primary's \
+        host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed."].fixed()
     hosts_file: Option<PathBuf> = reader.path(key);
 }
 

@@ -26,26 +26,32 @@ section! {
     ["listen", Text, Required("0.0.0.0:5432"), "Addresses and port on which PostgreSQL listens: address[,address]:port."].fixed().variable()
     listen: Listen = listen(reader, key);
 
-    ["proxy_address", Address, Optional("10.0.0.11:6432"), "Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url."].variable()
+    ["proxy_address", Address, Optional("10.0.0.11:6432"), "Address of a connection pooler (PgBouncer) in front of this node's \
+        PostgreSQL. Only reported, as proxy_url."].variable()
     pooler: Option<Endpoint> = pooler(reader, key);
 
-    ["connect_address", Address, Optional("10.0.0.11:5432"), "Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0."].variable()
+    ["connect_address", Address, Optional("10.0.0.11:5432"), "Address at which other nodes and clients reach PostgreSQL. Default: \
+        listen, or the host of raft.self_addr if listen is 0.0.0.0."].variable()
     connect: Endpoint = connect(reader, key, &listen, own_host);
 
-    ["data_dir", Path, Required("/var/lib/postgresql/17/cluster1"), "PostgreSQL data directory. It is initialized if it is empty or does not exist."].fixed().variable()
+    ["data_dir", Path, Required("/var/lib/postgresql/17/cluster1"), "PostgreSQL data directory. It is initialized if it is empty or \
+        does not exist."].fixed().variable()
     data_dir: PathBuf = required_path(reader, key);
 
-    ["config_dir", Path, Optional("/etc/postgresql/17/cluster1"), "Directory of PostgreSQL's configuration files. Default: data_dir."].fixed().variable()
+    ["config_dir", Path, Optional("/etc/postgresql/17/cluster1"), "Directory of PostgreSQL's configuration files. \
+        Default: data_dir."].fixed().variable()
     config_dir: PathBuf = reader.path(key).unwrap_or_else(|| data_dir.clone());
 
-    ["bin_dir", Path, Optional("/usr/lib/postgresql/17/bin"), "Directory of the PostgreSQL binaries. Default: PATH, or else the newest installation found."].fixed().variable()
+    ["bin_dir", Path, Optional("/usr/lib/postgresql/17/bin"), "Directory of the PostgreSQL binaries. Default: \
+        PATH, or else the newest installation found."].fixed().variable()
     bin_dir: Option<PathBuf> = reader.path(key);
 
     ["bin_name.pg_ctl|initdb|pg_controldata|pg_basebackup|postgres|pg_isready|pg_rewind|pg_waldump", Text, Optional("pg_ctl"), "Alternative file name of this binary."].fixed();
     /// Binaries with other file names: standard name -> local name.
     bin_name: BTreeMap<String, String> = reader.section("postgresql.bin_name", Reader::text);
 
-    ["pgpass", Path, Optional("/var/lib/postgresql/pgpass-node1"), "Password file that Matriarch generates and overwrites. Default: ~/pgpass-<name>; when running as root, in the parent directory of data_dir."].variable()
+    ["pgpass", Path, Optional("/var/lib/postgresql/pgpass-node1"), "Password file that Matriarch generates and overwrites. Default: \
+        ~/pgpass-<name>; when running as root, in the parent directory of data_dir."].variable()
     pgpass: PathBuf = reader.path(key).unwrap_or_else(|| default_pgpass(name, &data_dir, env));
 
     ["database", Text, Default("postgres"), "Database that Matriarch connects to."]
@@ -54,17 +60,23 @@ section! {
     /// The PostgreSQL roles that Matriarch uses.
     auth: Authentication = authentication(reader);
 
-    ["allow_unverified_servers", Flag, Default("false"), "Whether the replication and rewind roles may log in with a password on other hosts although they neither verify the server's certificate nor require channel binding. Whoever answers at a member's address can then obtain the passwords."].variable()
+    ["allow_unverified_servers", Flag, Default("false"), "Whether the replication and rewind roles may log in with a password on other \
+        hosts although they neither verify the server's certificate nor require channel binding. Whoever answers at a member's address \
+        can then obtain the passwords."].variable()
     allow_unverified_servers: bool = reader.flag(key);
 
-    ["use_unix_socket", Flag, Default("false"), "Whether local connections use the Unix-domain socket instead of TCP. They also do if the superuser has no password."]
+    ["use_unix_socket", Flag, Default("false"), "Whether local connections use the Unix-domain socket instead of TCP. \
+        They also do if the superuser has no password."]
     use_unix_socket: bool = reader.flag(key);
 
     { other("postgresql.use_unix_socket_repl", Any, Ignored("postgresql.use_unix_socket applies to all local connections")) };
 
     // Read above, as `auth`.
-    ["authentication.superuser|replication|rewind.username", Text, Required("postgres"), "Role name. superuser is used for administration, replication for streaming, and rewind for pg_rewind (default: the superuser). The roles are created at bootstrap."];
-    ["authentication.superuser|replication|rewind.password", Secret, Optional("a-secret"), "Password of the role. If not set, the server must accept the role without one, for example by peer or certificate authentication."];
+    ["authentication.superuser|replication|rewind.username", Text, Required("postgres"), "Role name. \
+        superuser is used for administration, replication for streaming, and rewind for pg_rewind (default: the superuser). \
+        The roles are created at bootstrap."];
+    ["authentication.superuser|replication|rewind.password", Secret, Optional("a-secret"), "Password of the role. If not set, \
+        the server must accept the role without one, for example by peer or certificate authentication."];
     ["authentication.superuser|replication|rewind.sslmode", Choice(SSLMODES), Optional("prefer"), "libpq's sslmode."];
     ["authentication.superuser|replication|rewind.sslkey", Pem(PrivateKey), Optional("/etc/matriarch/pg.key"), "Private key of the client certificate."];
     ["authentication.superuser|replication|rewind.sslpassword", Secret, Optional("key-secret"), "Password of the private key."];
@@ -81,17 +93,22 @@ section! {
     { other("postgresql.replication.username", Text, OldName("postgresql.authentication.replication")) };
     { other("postgresql.replication.password", Secret, OldName("postgresql.authentication.replication")) };
 
-    ["parameters", Table, Optional("{shared_buffers: 4GB}"), "Server parameters for this node. Parameters that must be the same on all nodes (max_connections, ...) belong in bootstrap.dcs."]
+    ["parameters", Table, Optional("{shared_buffers: 4GB}"), "Server parameters for this node. Parameters that must be the same on all \
+        nodes (max_connections, ...) belong in bootstrap.dcs."]
     /// This node's own server parameters in PostgreSQL's syntax, without controlled ones.
     parameters: BTreeMap<String, String> = parameters(reader, key);
 
-    ["pg_hba", List, Optional("[\"host all all 10.0.0.0/24 scram-sha-256\"]"), "Complete contents of pg_hba.conf, which Matriarch then generates. The address {members} stands for the addresses of all members. Rules that would lock out the daemon or replication are refused. If not set, the file is not modified."]
+    ["pg_hba", List, Optional("[\"host all all 10.0.0.0/24 scram-sha-256\"]"), "Complete contents of pg_hba.conf, which Matriarch then \
+        generates. The address {members} stands for the addresses of all members. Rules that would lock out the daemon or replication are \
+        refused. If not set, the file is not modified."]
     pg_hba: Option<Vec<String>> = reader.lines(key);
 
-    ["pg_ident", List, Optional("[\"map os-user db-user\"]"), "Complete contents of pg_ident.conf, which Matriarch then generates. If not set, the file is not modified."]
+    ["pg_ident", List, Optional("[\"map os-user db-user\"]"), "Complete contents of pg_ident.conf, which Matriarch then generates. \
+        If not set, the file is not modified."]
     pg_ident: Option<Vec<String>> = reader.lines(key);
 
-    ["recovery_conf", Table, Optional("{restore_command: cp /archive/%f %p}"), "Recovery parameters for a standby. Recovery targets and connection settings are managed by Matriarch."]
+    ["recovery_conf", Table, Optional("{restore_command: cp /archive/%f %p}"), "Recovery parameters for a standby. \
+        Recovery targets and connection settings are managed by Matriarch."]
     recovery_conf: BTreeMap<String, String> = recovery_conf(reader, key);
 
     // Part of `own`.
@@ -104,27 +121,39 @@ section! {
     ["use_pg_rewind", Flag, Optional("true"), "Overrides bootstrap.dcs.postgresql.use_pg_rewind on this node."]
     use_pg_rewind: Option<bool> = reader.flag_if_given(key);
 
-    ["remove_data_directory_on_rewind_failure", Flag, Optional("true"), "Overrides the key of the same name in bootstrap.dcs.postgresql on this node."]
+    ["remove_data_directory_on_rewind_failure", Flag, Optional("true"), "Overrides the key of the same name in bootstrap.dcs.postgresql \
+        on this node."]
     remove_on_rewind_failure: Option<bool> = reader.flag_if_given(key);
 
-    ["remove_data_directory_on_diverged_timelines", Flag, Optional("true"), "Overrides the key of the same name in bootstrap.dcs.postgresql on this node."]
+    ["remove_data_directory_on_diverged_timelines", Flag, Optional("true"), "Overrides the key of the same name in \
+        bootstrap.dcs.postgresql on this node."]
     remove_on_diverged_timelines: Option<bool> = reader.flag_if_given(key);
 
     ["pg_ctl_timeout", Number(1, 86_400), Optional("60"), "Overrides bootstrap.dcs.postgresql.pg_ctl_timeout on this node. Seconds."]
     pg_ctl_timeout_s: Option<u64> = reader.number(key);
 
     // Part of `own`.
-    ["callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Command, Optional("/usr/local/bin/notify.sh"), "Callback command, run with the action, the role and the scope as arguments. A new callback terminates one that is still running."];
-    ["pre_promote", Command, Optional("/usr/local/bin/may-i.sh"), "Command to run before promotion. If its exit status is not 0, another member is chosen."];
+    ["callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Command, Optional("/usr/local/bin/notify.sh"), "Callback command, \
+        run with the action, the role and the scope as arguments. A new callback terminates one that is still running."];
+    ["pre_promote", Command, Optional("/usr/local/bin/may-i.sh"), "Command to run before promotion. If its exit status is not 0, \
+        another member is chosen."];
 
-    ["dynamic_commands", Flag, Default("true"), "Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file."].fixed()
+    ["dynamic_commands", Flag, Default("true"), "Whether the dynamic configuration may set anything on this node, including callbacks, \
+        archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, \
+        none of which names a file, a library or a command or affects authentication; all others belong in this file."].fixed()
     dynamic_commands: bool = reader.flag(key);
 
-    ["upstream_hosts", List, Optional("[10.2.0.21, 10.2.0.22, 10.2.0.23]"), "With dynamic_commands: false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. Names are compared, not resolved."]
+    ["upstream_hosts", List, Optional("[10.2.0.21, 10.2.0.22, 10.2.0.23]"), "With dynamic_commands: \
+        false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. \
+        Names are compared, not resolved."]
     upstream_hosts: Vec<String> = reader.words(key);
 
-    ["before_stop", Command, Optional("/usr/local/bin/drain.sh"), "Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored."];
-    ["create_replica_methods", List, Default("basebackup"), "Methods for creating a replica, tried in this order. Each method other than basebackup is defined in a section of the same name under postgresql. `command`: run with --scope, --role, --datadir, --connstring and the section's other keys as options; `no_params: true`: pass no options; `keep_data: true`: keep the existing data directory for the command; `no_leader: true`: the method works without a primary."];
+    ["before_stop", Command, Optional("/usr/local/bin/drain.sh"), "Command to run before a clean shutdown, with a timeout of one minute. \
+        Its exit status is ignored."];
+    ["create_replica_methods", List, Default("basebackup"), "Methods for creating a replica, tried in this order. \
+        Each method other than basebackup is defined in a section of the same name under postgresql. `command`: run with --scope, --role, \
+        --datadir, --connstring and the section's other keys as options; `no_params: true`: pass no options; `keep_data: true`: \
+        keep the existing data directory for the command; `no_leader: true`: the method works without a primary."];
     /// This node's commands and options, which override those of the dynamic configuration.
     own: Shared = shared(reader, "postgresql");
 

@@ -19,17 +19,20 @@ section! {
     fn read_fields(reader, key);
 
     // Part of `rw` and `ro`.
-    ["listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens; `*` stands for all IPv4 and IPv6 addresses. The proxy is disabled without this section; `proxy: {}` enables it with all defaults."];
+    ["listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens; `*` stands for all IPv4 and IPv6 addresses. \
+        The proxy is disabled without this section; `proxy: {}` enables it with all defaults."];
 
     ["rw", Text, Default("5000"), "Port, or host:port, for connections to the primary."]
     /// Listening address for writers, `host:port`.
     rw: String = listen_address(reader, key);
 
-    ["ro", Text, Default("5001"), "Port, or host:port, for read-only connections, which are routed to the replica with the fewest connections."]
+    ["ro", Text, Default("5001"), "Port, or host:port, for read-only connections, which are routed to the replica with the fewest \
+        connections."]
     /// Listening address for readers, `host:port`.
     ro: String = listen_address(reader, key);
 
-    ["hold_timeout", Seconds, Default("10s"), "Maximum time a new connection waits for a primary, or for a server to read from, before it is rejected."]
+    ["hold_timeout", Seconds, Default("10s"), "Maximum time a new connection waits for a primary, or for a server to read from, \
+        before it is rejected."]
     hold_timeout_ms: u64 = reader.duration_ms(key);
 
     ["handshake_timeout", Seconds, Default("10s"), "Maximum time for a client to send its startup message."]
@@ -44,13 +47,17 @@ section! {
     ["max_connections", Number(1, 1_000_000), Default("10000"), "Maximum number of concurrent client connections to this node's proxy."]
     max_connections: usize = reader.number(key).unwrap_or_default();
 
-    ["max_connections_per_client", Number(0, 1_000_000), Default("0"), "Maximum number of concurrent connections from one client address; 0 means no limit."]
+    ["max_connections_per_client", Number(0, 1_000_000), Default("0"), "Maximum number of concurrent connections from one client address; \
+        0 means no limit."]
     max_connections_per_client: usize = reader.number(key).unwrap_or_default();
 
-    ["auth_file", Path, Optional("/etc/matriarch/userlist.txt"), "File with one `\"user\" \"password\"` pair per line, in the format of PgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry."]
+    ["auth_file", Path, Optional("/etc/matriarch/userlist.txt"), "File with one `\"user\" \"password\"` pair per line, \
+        in the format of PgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new \
+        primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry."]
     auth_file: Option<PathBuf> = reader.path(key);
 
-    ["certfile", Pem(Certificate), Optional("/etc/matriarch/proxy.crt"), "Certificate (PEM) that the proxy presents to clients. Default: `ssl_cert_file` of this node's PostgreSQL, if `ssl` is on."]
+    ["certfile", Pem(Certificate), Optional("/etc/matriarch/proxy.crt"), "Certificate (PEM) that the proxy presents to clients. Default: \
+        `ssl_cert_file` of this node's PostgreSQL, if `ssl` is on."]
     certfile: Option<PathBuf> = reader.path(key);
 
     ["keyfile", Pem(PrivateKey), Optional("/etc/matriarch/proxy.key"), "Private key (PEM) of the certificate. Default: read from certfile."]
@@ -59,28 +66,38 @@ section! {
     ["keyfile_password", Secret, Optional("key-secret"), "Password of the private key."]
     keyfile_password: Option<Secret> = reader.secret(key);
 
-    ["sslmode", Choice(&["disable", "require", "verify-ca", "verify-full"]), Optional("verify-full"), "libpq's sslmode for connections to servers. Default: the server connection of a TLS client must be encrypted, and is verified if a CA is known (see sslrootcert); that of any other client is not encrypted, so `hostssl` in pg_hba.conf keeps its meaning."]
+    ["sslmode", Choice(&["disable", "require", "verify-ca", "verify-full"]), Optional("verify-full"), "libpq's sslmode for connections to \
+        servers. Default: the server connection of a TLS client must be encrypted, and is verified if a CA is known (see sslrootcert); \
+        that of any other client is not encrypted, so `hostssl` in pg_hba.conf keeps its meaning."]
     sslmode: Option<String> = reader.choice(key).map(str::to_owned);
 
-    ["sslrootcert", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "CA certificate (PEM) for verifying servers; required for verify-ca and verify-full. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication."]
+    ["sslrootcert", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "CA certificate (PEM) for verifying servers; \
+        required for verify-ca and verify-full. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication."]
     sslrootcert: Option<PathBuf> = reader.path(key);
 
-    ["move_sessions", Choice(&["switchover", "never"]), Default("switchover"), "When idle sessions are moved to the new primary. `switchover`: in a switchover or an upgrade cutover, if their state can be read from the former primary. `never`: they are terminated with SQLSTATE 57P01, as after a failover."]
+    ["move_sessions", Choice(&["switchover", "never"]), Default("switchover"), "When idle sessions are moved to the new primary. \
+        `switchover`: in a switchover or an upgrade cutover, if their state can be read from the former primary. `never`: \
+        they are terminated with SQLSTATE 57P01, as after a failover."]
     move_sessions: MoveSessions = move_sessions(reader, key);
 
-    ["access", List, Optional("[\"host all app 10.0.0.0/24 allow\"]"), "An additional restriction of clients: lines like those of pg_hba.conf, with unquoted names or `all`, a CIDR address, and the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. Default: all clients that pg_hba.conf admits."]
+    ["access", List, Optional("[\"host all app 10.0.0.0/24 allow\"]"), "An additional restriction of clients: \
+        lines like those of pg_hba.conf, with unquoted names or `all`, a CIDR address, and the method `allow` or `reject`. \
+        The first matching line decides; a client that matches none is rejected. Default: all clients that pg_hba.conf admits."]
     access: Vec<AccessRule> = access_rules(reader, key);
 
-    ["proxy_protocol", List, Optional("[10.0.0.5]"), "Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address."]
+    ["proxy_protocol", List, Optional("[10.0.0.5]"), "Addresses or networks of load balancers whose connections start with a PROXY \
+        protocol version 2 header, which carries the client's address."]
     proxy_protocol: Vec<IpNet> = balancers(reader, key);
 
-    ["allow_superusers", Flag, Default("false"), "Whether superusers may connect through the proxy from other hosts. pg_hba.conf must also admit them."]
+    ["allow_superusers", Flag, Default("false"), "Whether superusers may connect through the proxy from other hosts. \
+        pg_hba.conf must also admit them."]
     allow_superusers: bool = reader.flag(key);
 
     ["allow_replication", Flag, Default("false"), "Whether replication connections are allowed through the proxy from other hosts."]
     allow_replication: bool = reader.flag(key);
 
-    ["authentication.username", Text, Optional("proxy"), "Superuser that the proxy uses for its own queries. Every server must admit it from the members. Default: postgresql.authentication.superuser."];
+    ["authentication.username", Text, Optional("proxy"), "Superuser that the proxy uses for its own queries. \
+        Every server must admit it from the members. Default: postgresql.authentication.superuser."];
     ["authentication.password", Secret, Optional("a-secret"), "Password of this role."];
     /// The login with which the proxy queries servers; `None`: the superuser's.
     authentication: Option<Credentials> = credentials(reader, "proxy.authentication");

@@ -14,41 +14,52 @@ section! {
     pub struct RaftConfig in "raft";
     fn read_fields(reader, key, name: &str);
 
-    ["self_addr", Address, Required("10.0.0.11:2222"), "Address at which the other nodes reach this node's peer port. If not set, the node is a non-voting member and does not listen for peer connections."].fixed()
+    ["self_addr", Address, Required("10.0.0.11:2222"), "Address at which the other nodes reach this node's peer port. If not set, \
+        the node is a non-voting member and does not listen for peer connections."].fixed()
     self_addr: String = own_address(reader);
 
     ["bind_addr", Address, Optional("0.0.0.0:2222"), "Address on which the peer port listens. Default: self_addr."].fixed()
     bind_addr: Option<String> = reader.address(key, None).map(|(host, port)| units::join(&host, port));
 
-    ["partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "Peer addresses of the other nodes. The list may include this node's own address. Without raft.password, a certificate for one of these hosts admits a peer; for that purpose, a reload applies a change."].fixed()
+    ["partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "Peer addresses of the other nodes. \
+        The list may include this node's own address. Without raft.password, a certificate for one of these hosts admits a peer; \
+        for that purpose, a reload applies a change."].fixed()
     /// The other voters, without this node.
     partner_addrs: Vec<String> = partners(reader, key, &self_addr);
 
-    ["data_dir", Path, Optional("/var/lib/matriarch/node1"), "Directory of the Raft log; must be outside PostgreSQL's directories. Default: /var/lib/matriarch/<name>."].fixed()
+    ["data_dir", Path, Optional("/var/lib/matriarch/node1"), "Directory of the Raft log; must be outside PostgreSQL's directories. \
+        Default: /var/lib/matriarch/<name>."].fixed()
     data_dir: PathBuf = data_dir(reader, name);
 
-    ["password", Secrets, Optional("a-long-secret"), "Secret shared by all nodes. Required unless certfile, keyfile and cafile are set or all addresses are loopback addresses. During rotation, set it to a list of the old and the new secret; both are accepted."]
+    ["password", Secrets, Optional("a-long-secret"), "Secret shared by all nodes. Required unless certfile, keyfile and cafile are set or \
+        all addresses are loopback addresses. During rotation, set it to a list of the old and the new secret; both are accepted."]
     passwords: Vec<Secret> = reader.secrets(key);
 
-    ["certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS. The name in the certificate must be the node's name."].fixed()
+    ["certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS. \
+        The name in the certificate must be the node's name."].fixed()
     certfile: Option<PathBuf> = reader.path(key);
 
     ["keyfile", Pem(PrivateKey), Optional("/etc/matriarch/node1.key"), "Private key (PEM) of the certificate."].fixed()
     keyfile: Option<PathBuf> = reader.path(key);
 
-    ["cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "Certificate (PEM) of the CA that signed the node certificates."].fixed()
+    ["cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "Certificate (PEM) of the CA that signed the node \
+        certificates."].fixed()
     cafile: Option<PathBuf> = reader.path(key);
 
-    ["crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected."].fixed()
+    ["crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list of the CA (PEM); \
+        a peer with a revoked certificate is rejected."].fixed()
     crlfile: Option<PathBuf> = reader.path(key);
 
-    ["heartbeat_interval", Duration, Default("50ms"), "Interval between heartbeats of the Raft leader; must be less than a third of election_min."].fixed()
+    ["heartbeat_interval", Duration, Default("50ms"), "Interval between heartbeats of the Raft leader; \
+        must be less than a third of election_min."].fixed()
     heartbeat_interval_ms: u64 = reader.duration_ms(key);
 
-    ["election_min", Duration, Default("200ms"), "Minimum election timeout. A Raft election starts after election_max without a heartbeat, plus a random timeout between election_min and election_max."].fixed()
+    ["election_min", Duration, Default("200ms"), "Minimum election timeout. A Raft election starts after election_max without a \
+        heartbeat, plus a random timeout between election_min and election_max."].fixed()
     election_min_ms: u64 = reader.duration_ms(key);
 
-    ["election_max", Duration, Default("400ms"), "Maximum election timeout. ttl must be greater than 3 * election_max + report_interval + 500 ms."].fixed()
+    ["election_max", Duration, Default("400ms"), "Maximum election timeout. ttl must be greater than 3 * election_max + \
+        report_interval + 500 ms."].fixed()
     election_max_ms: u64 = reader.duration_ms(key);
 
     { other("raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout", Any, IgnoredGroup("Raft timing is configured with heartbeat_interval, election_min and election_max")) };

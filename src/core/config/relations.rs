@@ -96,7 +96,8 @@ pub fn risks(config: &Config) -> Vec<String> {
         && !settings.crosses_sites()
     {
         notes.push(
-            "a standby at the primary's site may acknowledge commits, so the loss of that site can lose them. Hint: set synchronous_cross_site: remote_only"
+            "a standby at the primary's site may acknowledge commits, so the loss of that site can lose them. \
+             Hint: set synchronous_cross_site: remote_only"
                 .to_owned(),
         );
     }
@@ -196,7 +197,10 @@ pub(crate) fn check(reader: &mut Reader, config: &Config) {
         reader.problem(key, format!("{prefix}{message}"));
     }
     if config.site.is_none() && config.bootstrap.settings.crosses_sites() {
-        reader.problem("site", "is missing, but bootstrap.dcs.synchronous_cross_site requires it. Hint: name this node's data center, such as `site: dc1`");
+        reader.problem(
+            "site",
+            "is missing, but bootstrap.dcs.synchronous_cross_site requires it. Hint: name this node's data center, such as `site: dc1`",
+        );
     }
     directories(reader, config);
     ports(reader, config);

@@ -21,23 +21,29 @@ section! {
     ["listen", Address, Optional("0.0.0.0:8008"), "Address on which the REST API listens. Default: the host of raft.self_addr, port 8008."]
     listen: String = listen;
 
-    ["connect_address", Address, Optional("10.0.0.11:8008"), "Address at which other nodes and clients reach the REST API. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0."]
+    ["connect_address", Address, Optional("10.0.0.11:8008"), "Address at which other nodes and clients reach the REST API. Default: \
+        listen, or the host of raft.self_addr if listen is 0.0.0.0."]
     connect_address: String = connect_address;
 
     ["authentication.username", Text, Optional("operator"), "User name required for unsafe methods (POST, PUT, PATCH, DELETE)."];
-    ["authentication.password", Secrets, Optional("api-secret"), "Password of this user. During rotation, set it to a list of the old and the new password; both are accepted."];
+    ["authentication.password", Secrets, Optional("api-secret"), "Password of this user. During rotation, set it to a list of the old and \
+        the new password; both are accepted."];
     /// Credentials required for unsafe methods.
     authentication: Option<Credentials> = credentials(reader, "restapi.authentication");
 
-    ["allow_plain_http", Flag, Default("false"), "Whether the password is accepted from other hosts without TLS. Anyone who captures that traffic learns the password."]
+    ["allow_plain_http", Flag, Default("false"), "Whether the password is accepted from other hosts without TLS. \
+        Anyone who captures that traffic learns the password."]
     allow_plain_http: bool = reader.flag(key);
 
-    ["certfile", Pem(Certificate), Optional("/etc/matriarch/api.crt"), "Server certificate (PEM). Setting it enables TLS for the REST API."];
+    ["certfile", Pem(Certificate), Optional("/etc/matriarch/api.crt"), "Server certificate (PEM). \
+        Setting it enables TLS for the REST API."];
     ["keyfile", Pem(PrivateKey), Optional("/etc/matriarch/api.key"), "Private key (PEM) of the certificate. Default: read from certfile."];
     ["keyfile_password", Secret, Optional("key-secret"), "Password of the private key."];
     ["cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "CA certificates (PEM) for verifying client certificates."];
-    ["crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list (PEM); a client with a revoked certificate is rejected."];
-    ["verify_client", Choice(&["none", "optional", "required"]), Default("none"), "When a client certificate is required. none: never; optional: for unsafe methods; required: for all requests."];
+    ["crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list (PEM); \
+        a client with a revoked certificate is rejected."];
+    ["verify_client", Choice(&["none", "optional", "required"]), Default("none"), "When a client certificate is required. none: never; \
+        optional: for unsafe methods; required: for all requests."];
     /// TLS, if `certfile` is set.
     tls: Option<TlsOptions> = tls(reader);
 
@@ -47,17 +53,20 @@ section! {
     ["https_extra_headers", Table, Optional("{Strict-Transport-Security: max-age=31536000}"), "Headers added to every response sent over TLS."]
     https_extra_headers: BTreeMap<String, String> = reader.parameters(key);
 
-    ["server_tokens", Choice(&["original", "minimal", "productonly"]), Default("original"), "Amount of detail in the Server header; productonly omits the version."]
+    ["server_tokens", Choice(&["original", "minimal", "productonly"]), Default("original"), "Amount of detail in the Server header; \
+        productonly omits the version."]
     server_tokens: String = reader.choice(key).unwrap_or_default().to_owned();
 
-    ["allowlist", List, Optional("[10.0.0.0/24]"), "Hosts, addresses and networks that may use unsafe methods. If not set, no allow list is applied."]
+    ["allowlist", List, Optional("[10.0.0.0/24]"), "Hosts, addresses and networks that may use unsafe methods. If not set, \
+        no allow list is applied."]
     allowlist: Vec<Allowed> = allowlist(reader, key);
 
     ["allowlist_include_members", Flag, Default("false"), "Whether the addresses of the cluster members are added to the allow list."]
     allowlist_include_members: bool = reader.flag(key);
 
     // Part of `tls`.
-    ["ciphers", Text, Optional("ECDHE-RSA-AES256-GCM-SHA384:TLS_AES_256_GCM_SHA384"), "Allowed cipher suites, in OpenSSL's cipher list format. A list without TLS 1.3 suites restricts only TLS 1.2."];
+    ["ciphers", Text, Optional("ECDHE-RSA-AES256-GCM-SHA384:TLS_AES_256_GCM_SHA384"), "Allowed cipher suites, in OpenSSL's cipher list \
+        format. A list without TLS 1.3 suites restricts only TLS 1.2."];
     { other("restapi.request_queue_size", Any, Ignored(OWN_SERVER)) };
     { other("restapi.thread_pool_size", Any, Ignored(OWN_SERVER)) };
 }
@@ -68,8 +77,10 @@ section! {
     pub struct Ctl in "ctl";
     fn read_fields(reader, key);
 
-    ["authentication.username", Text, Optional("operator"), "User name that the command-line client sends. Default: restapi.authentication.username."];
-    ["authentication.password", Secrets, Optional("api-secret"), "Password of this user, or a list of the old and the new password during rotation."];
+    ["authentication.username", Text, Optional("operator"), "User name that the command-line client sends. Default: \
+        restapi.authentication.username."];
+    ["authentication.password", Secrets, Optional("api-secret"), "Password of this user, or a list of the old and the new password \
+        during rotation."];
     /// Credentials sent with unsafe methods.
     authentication: Option<Credentials> = credentials(reader, "ctl.authentication");
 

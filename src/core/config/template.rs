@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn only_names_and_addresses_change() {
         let expected = "# Node new of c\nscope: c\nname: new  # db\nraft:\n  self_addr: 10.0.0.4:2222\n  partner_addrs:\n  - 'db:2222'\n  \
-            - a:2222\n  data_dir: /raft/new\n  password: 0123-db\nrestapi: {listen: '0.0.0.0:8008', connect_address: '10.0.0.4:8008'}\nproxy:\n  rw: 5000\n";
+            - a:2222\n  data_dir: /raft/new\n  password: 0123-db\nrestapi: {listen: '0.0.0.0:8008', connect_address: '10.0.0.4:8008'}\n\
+            proxy:\n  rw: 5000\n";
         assert_eq!(derive(FILE).unwrap(), expected);
         assert!(
             derive(&FILE.replace("\n  - a:2222", " []"))

@@ -10,7 +10,8 @@ section! {
     pub struct Watchdog in "watchdog";
     fn read_fields(reader, key);
 
-    ["mode", Choice(&["off", "automatic", "required"]), Default("automatic"), "off: do not use a watchdog; automatic: use it if available; required: this node cannot become primary without it. The watchdog is off without this section."]
+    ["mode", Choice(&["off", "automatic", "required"]), Default("automatic"), "off: do not use a watchdog; automatic: \
+        use it if available; required: this node cannot become primary without it. The watchdog is off without this section."]
     mode: WatchdogMode = mode(reader, key);
 
     ["device", Path, Default("/dev/watchdog"), "Path of the watchdog device."]
@@ -19,11 +20,13 @@ section! {
     /// Patroni's `driver: testing`: text on a pipe instead of the kernel's interface.
     testing: bool = reader.choice("watchdog.driver") == Some("testing");
 
-    ["safety_margin", Number(-1, 300), Default("5"), "Number of seconds by which the watchdog timeout is shorter than ttl. With -1, or if less than one second would remain, the timeout is half of ttl."]
+    ["safety_margin", Number(-1, 300), Default("5"), "Number of seconds by which the watchdog timeout is shorter than ttl. \
+        With -1, or if less than one second would remain, the timeout is half of ttl."]
     safety_margin_s: i64 = reader.number(key).unwrap_or_default();
 
     // Read above, as `testing`.
-    ["driver", Choice(&["default", "testing"]), Default("default"), "default: the Linux watchdog interface; testing: the text protocol of Patroni's test driver, written to a pipe."];
+    ["driver", Choice(&["default", "testing"]), Default("default"), "default: the Linux watchdog interface; testing: \
+        the text protocol of Patroni's test driver, written to a pipe."];
 }
 
 /// `watchdog.mode`.

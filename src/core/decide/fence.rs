@@ -17,11 +17,12 @@
 //!    proved the old quorums stay in the list, and a further election must meet them as well.
 //!
 //! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its guard ends it when its
-//! lease expires. Until then it can answer reads, so the election waits for that, unless it is known to have stopped or `fence_after` is set.
+//! lease expires. Until then it can answer reads, so the election waits for that, unless it is known to have stopped or `fence_after` is
+//! set.
 //!
 //! A committed fence is never undone: if the last primary returns before another is proven, it starts again in a new epoch. So the fence of
-//! a silent primary begins only when that stops itself anyway. It begins at once if a failover overrules the primary (`impaired.rs`), if its
-//! node refuses the connections of a majority, or while the many processes of a crashed server exit.
+//! a silent primary begins only when that stops itself anyway. It begins at once if a failover overrules the primary (`impaired.rs`), if
+//! its node refuses the connections of a majority, or while the many processes of a crashed server exit.
 
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};

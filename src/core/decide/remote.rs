@@ -62,8 +62,9 @@ pub struct RemoteServer {
     pub asked_at: Moment,
 }
 
-/// The server to stream from. One of another database cluster is returned only if no other answered, so that it can be reported. `current`: the previous choice, as it
-/// reported then. A standby that is already followed is kept while its WAL advances, because every change interrupts the stream.
+/// The server to stream from. One of another database cluster is returned only if no other answered, so that it can be reported. `current`:
+/// the previous choice, as it reported then. A standby that is already followed is kept while its WAL advances, because every change
+/// interrupts the stream.
 pub fn choose<'a>(
     answers: &'a [RemoteServer],
     system_id: Option<u64>,

@@ -118,7 +118,8 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "compare-wal",
-        description: "A standby's WAL was compared with the primary's: if they match, let it stream; otherwise leave its data unchanged until an operator decides.",
+        description: "A standby's WAL was compared with the primary's: if they match, let it stream; otherwise leave its data unchanged \
+            until an operator decides.",
         evaluate: wal_check::compare,
         kind: RuleKind::Ordinary,
     },
@@ -220,7 +221,8 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "restart-former-primary",
-        description: "Too few standbys are available for a failover, and the former primary is reachable: restart it, because it has all commits.",
+        description: "Too few standbys are available for a failover, and the former primary is reachable: restart it, \
+            because it has all commits.",
         evaluate: fence::holder_returned,
         kind: RuleKind::Ordinary,
     },

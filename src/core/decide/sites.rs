@@ -184,13 +184,19 @@ pub fn check_layout(state: &State, without: Option<&MemberName>) -> Result<(), R
     let mut sites = BTreeSet::new();
     for (name, member) in &state.members {
         if Some(name) != without && !state.is_removed(name) && may_acknowledge(member) {
-            sites.insert(state.site(name).ok_or_else(|| refusal!(Unsuitable, "synchronous_cross_site: member {name} has no site. Hint: set site in its node file, and reload it"))?);
+            sites.insert(state.site(name).ok_or_else(|| {
+                refusal!(
+                    Unsuitable,
+                    "synchronous_cross_site: member {name} has no site. Hint: set site in its node file, and reload it"
+                )
+            })?);
         }
     }
     if sites.len() < 2 {
         return Err(refusal!(
             Unsuitable,
-            "synchronous_cross_site: members at two sites must be able to acknowledge commits. Hint: add a member at another site, without the tags nosync and nofailover"
+            "synchronous_cross_site: members at two sites must be able to acknowledge commits. \
+             Hint: add a member at another site, without the tags nosync and nofailover"
         ));
     }
     Ok(())

@@ -22,8 +22,8 @@
 //! out for as long as the primary reports it.
 //!
 //! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. One that
-//! announces its stop is dropped at once. Without any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
-//! acknowledged. The last standbys are kept while the primary itself is the suspect (`impaired.rs`).
+//! announces its stop is dropped at once. Without any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then
+//! no commit is acknowledged. The last standbys are kept while the primary itself is the suspect (`impaired.rs`).
 
 use super::defects::{Defect, defects};
 use super::impaired;

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 /// With less free space, a repository counts as full: the size of a WAL segment by default, bytes.
 const FULL: u64 = 16 << 20;
 
-/// The state of the backups; with two repositories, the times are those of the first one that is used. Times are milliseconds since 1970; what is unknown or does not exist is `None`.
+/// The state of the backups; with two repositories, the times are those of the first one that is used. Times are milliseconds since 1970;
+/// what is unknown or does not exist is `None`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupHealth {
     /// The last backup and the recoverable window, for display.

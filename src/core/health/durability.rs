@@ -31,9 +31,14 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             let standbys = evidence.standbys().map(|(report, _)| report);
             found.extend(standbys.filter_map(|report| Some(cancelable_commits(report)?.on(report.member()))));
         }
-        own.extend((leader.monitoring.archiving() == Some(Archiving::Ceased)).then(|| {
-            Condition::new(Code::ArchivingCeased, "the cluster has archived WAL before, but this primary does not, so backups cannot be recovered to the present")
-        }));
+        own.extend(
+            (leader.monitoring.archiving() == Some(Archiving::Ceased)).then(|| {
+                Condition::new(
+                    Code::ArchivingCeased,
+                    "the cluster has archived WAL before, but this primary does not, so backups cannot be recovered to the present",
+                )
+            }),
+        );
         own.extend(
             archiver(evidence)
                 .and_then(archive_failure)
@@ -186,7 +191,8 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
         ),
         None if state.sync.may_still_commit_alone() => add(
             Code::CommitsNotReplicated,
-            "commits may not wait for a standby yet. Hint: wait until the primary has completed a checkpoint and a standby has caught up".to_owned(),
+            "commits may not wait for a standby yet. Hint: wait until the primary has completed a checkpoint and a standby \
+             has caught up".to_owned(),
         ),
         None if count < wanted
             && !state
@@ -226,7 +232,8 @@ fn cancelable_commits(report: &Report) -> Option<Condition> {
     let measurements = report.monitoring.measurements.as_ref()?;
     if let Some(why) = &measurements.hold_error {
         let text = format!(
-            "{RISK}, because the library of the commit hold cannot be used: {why}. Hint: see the runbook, and connect through the proxy meanwhile"
+            "{RISK}, because the library of the commit hold cannot be used: {why}. \
+             Hint: see the runbook, and connect through the proxy meanwhile"
         );
         return Some(Condition::new(Code::CommitsCancelable, text));
     }

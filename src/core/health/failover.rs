@@ -142,8 +142,8 @@ pub(super) fn doubt<'a>(evidence: &Evidence<'_>, found: &'a [Condition]) -> Opti
     })
 }
 
-/// How long a failover would take once the failure is detected, in milliseconds and for display; `None` without a successor. Any of them may
-/// be promoted, or be needed for the first commit, so the slowest counts.
+/// How long a failover would take once the failure is detected, in milliseconds and for display; `None` without a successor. Any of them
+/// may be promoted, or be needed for the first commit, so the slowest counts.
 pub(super) fn predict_time(
     evidence: &Evidence<'_>,
     found: &mut Vec<Condition>,

@@ -40,7 +40,8 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         .filter(|(_, inodes)| inodes.percent() >= LOW_PERCENT)
     {
         let text = format!(
-            "the file system of {dir} has used {}% of its inodes, with {} free. Hint: remove files, but never from pg_wal; `du --inodes` finds them",
+            "the file system of {dir} has used {}% of its inodes, with {} free. Hint: remove files, but never from pg_wal; \
+             `du --inodes` finds them",
             inodes.percent(),
             inodes.free()
         );
@@ -242,7 +243,8 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
         && let Some((own, other)) = parameters(report).zip(parameters(leader))
     {
         found.extend(own.differences(other).take(MAX_DIFFERENCES).map(|(key, [own, other])| {
-            let text = format!("{key} differs between this member ({own}) and {name} ({other}), so a failover changes it. Hint: remove that setting, and use `matriarch edit-config` or the node files instead");
+            let text = format!("{key} differs between this member ({own}) and {name} ({other}), so a failover changes it. \
+                Hint: remove that setting, and use `matriarch edit-config` or the node files instead");
             Condition::new(Code::ConfigurationMismatch, text)
         }));
     }

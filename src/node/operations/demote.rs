@@ -14,7 +14,8 @@ use std::time::Duration;
 /// Time that PostgreSQL gets to end its child processes before all are killed.
 const IMMEDIATE: Duration = Duration::from_millis(100);
 
-/// How long a primary whose successor is waiting waits for the archiver alone, ms. The two primaries archive what is left, as after a failover.
+/// How long a primary whose successor is waiting waits for the archiver alone, ms. The two primaries archive what is left, as after a
+/// failover.
 const ARCHIVER_MS: u64 = 500;
 
 /// Ends all processes of the data directory at once.
@@ -24,8 +25,8 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
     ops.guard.kill_all().await.map_err(Failure::from)
 }
 
-/// Stops PostgreSQL for the next primary, which is `to` if that is known. If there are `proxies`, which hold back new transactions, the running
-/// ones finish first; see [`Session::drain`](matriarch_postgres::Session::drain).
+/// Stops PostgreSQL for the next primary, which is `to` if that is known. If there are `proxies`, which hold back new transactions, the
+/// running ones finish first; see [`Session::drain`](matriarch_postgres::Session::drain).
 pub(super) async fn hand_over(
     ops: &PostgresOps,
     to: Option<&MemberName>,

@@ -102,8 +102,9 @@ pub(super) fn require_kept(
     matriarch_base::durable::replace(&path, text.as_bytes())
         .map_err(|why| transient!("could not write {file}: {why}"))?;
     Err(transient!(
-        "bootstrap.from_backup: the former cluster had other rules in {}, so this one could admit clients that it rejected. Hint: copy \
-         the rules from {file} on {} into the files of all nodes, or set bootstrap.from_backup_replace_rules: true; then restart the daemons",
+        "bootstrap.from_backup: the former cluster had other rules in {}, so this one could admit clients that it rejected. \
+         Hint: copy the rules from {file} on {} into the files of all nodes, or set bootstrap.from_backup_replace_rules: true; \
+         then restart the daemons",
         Vec::from_iter(former.into_keys()).join(" and "),
         config.name
     ))

@@ -1,7 +1,7 @@
 //! The operations on PostgreSQL: sequences of steps, each with its deadline and its clean-up.
 //!
-//! `core/node/next.rs` decides when one begins, `core/node/begin.rs` what the ledger records meanwhile, and `core/node/finish.rs` what follows
-//! from its result. An operation is aborted by dropping it; its child processes end with it.
+//! `core/node/next.rs` decides when one begins, `core/node/begin.rs` what the ledger records meanwhile, and `core/node/finish.rs` what
+//! follows from its result. An operation is aborted by dropping it; its child processes end with it.
 //!
 //! | file | what | if it is interrupted |
 //! |---|---|---|

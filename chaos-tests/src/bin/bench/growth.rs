@@ -250,7 +250,8 @@ async fn await_sql(node: &Node, condition: &str) {
         .expect(condition);
 }
 
-const REDUNDANT: &str = "SELECT count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND pg_current_wal_lsn() - replay_lsn < 2e7";
+const REDUNDANT: &str = "SELECT count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND pg_current_wal_lsn() - \
+    replay_lsn < 2e7";
 
 async fn await_replay(primary: &Node) {
     await_sql(
@@ -446,8 +447,8 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
     /// The memory that is left for the three copies of the large database, kB.
     const LEFT_KB: u64 = 8 << 20;
     let mut text = format!(
-        "Seconds, synchronous_mode quorum, {} trials; median (min-max)\n\n| axis | event | write pause | floor | expected | redundancy | floor | \
-         90% throughput | floor |\n|---|---|---|---|---|---|---|---|---|\n",
+        "Seconds, synchronous_mode quorum, {} trials; median (min-max)\n\n| axis | event | write pause | floor | expected | redundancy | \
+         floor | 90% throughput | floor |\n|---|---|---|---|---|---|---|---|---|\n",
         arguments.trials
     );
     let mut rows = Vec::new();

@@ -196,7 +196,8 @@ pub(super) async fn by_script(old: &Node, [new, other]: &[Client; 2], kills: boo
     processes::send(postmaster, if kills { Signal::SIGKILL } else { Signal::SIGINT });
     let mut received = Vec::new();
     for standby in [new, other] {
-        let ended = "SELECT (pg_last_wal_receive_lsn() - '0/0')::int8 WHERE NOT EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')";
+        let ended = "SELECT (pg_last_wal_receive_lsn() - '0/0')::int8 WHERE NOT EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = \
+            'streaming')";
         received.push(loop {
             match standby.query_opt(ended, &[]).await.expect("the standby runs") {
                 Some(row) => break row.get::<_, i64>(0),

@@ -43,8 +43,8 @@ fn create_schema(host: &str, databases: usize, tables: usize) {
         plain::run("psql", &["-Xqc", text, &address]);
     };
     let create = format!(
-        "DO $$ BEGIN SET synchronous_commit = off; FOR i IN 1..{} LOOP EXECUTE format('CREATE TABLE t%s (id bigserial PRIMARY KEY, a text, b int); \
-         CREATE INDEX ON t%1$s (b); INSERT INTO t%1$s DEFAULT VALUES', i); COMMIT; END LOOP; END $$",
+        "DO $$ BEGIN SET synchronous_commit = off; FOR i IN 1..{} LOOP EXECUTE format('CREATE TABLE t%s (id bigserial PRIMARY KEY, \
+         a text, b int); CREATE INDEX ON t%1$s (b); INSERT INTO t%1$s DEFAULT VALUES', i); COMMIT; END LOOP; END $$",
         tables / databases
     );
     sql("postgres", &create);
@@ -81,9 +81,9 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
     eprintln!("{}", upgrade(&cluster, &["start", "--to", &to.to_string()]).await);
     let prepared_s = seconds(boot_ns() - started);
     let mut text = format!(
-        "`bench --upgrade {to} --trials {trials} --mode {mode}` (from {from}; pgbench TPC-B, scale {scale}, through the proxies; {tables} \
-         more tables in {databases} database(s)); median (min-max). The target instances were ready after {prepared_s:.0} s. `pg_upgrade --link` on the same data, from \
-         the stop to the first write: {floor:.1} s\n\n\
+        "`bench --upgrade {to} --trials {trials} --mode {mode}` (from {from}; pgbench TPC-B, scale {scale}, through the proxies; \
+         {tables} more tables in {databases} database(s)); median (min-max). The target instances were ready after {prepared_s:.0} s. \
+         `pg_upgrade --link` on the same data, from the stop to the first write: {floor:.1} s\n\n\
          | clients | direction | no transaction completed, s | longest transaction, s | clients sent away | rows lost or doubled |\n\
          |---|---|---|---|---|---|\n"
     );

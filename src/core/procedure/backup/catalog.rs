@@ -231,8 +231,8 @@ impl Catalog {
     /// The newest missing segment that separates a backup from the [`window`](Self::window). `first` is the timeline on which this cluster
     /// was created.
     ///
-    /// Two kinds of gaps are intended: another tool's retention may keep backups without the WAL between them, and a cluster that was created
-    /// from the repository archives nothing until it is confirmed. Damaged segments are reported as such.
+    /// Two kinds of gaps are intended: another tool's retention may keep backups without the WAL between them, and a cluster that was
+    /// created from the repository archives nothing until it is confirmed. Damaged segments are reported as such.
     pub fn earlier_gap(&self, first: Option<Timeline>) -> Option<String> {
         let start = self.floor(self.window()?.wal.start);
         let own = self.in_history().filter(|backup| backup.tablespaces.is_some());
@@ -337,8 +337,9 @@ impl Catalog {
             None => return Ok(()),
         };
         Err(permanent!(
-            "recovery would end at LSN {}, before the latest commits: {why}. Hint: use another copy of the repository; to give up those \
-             commits, set bootstrap.from_backup_timeline: {timeline} in the node files (`init --timeline {timeline}`), and restart the daemons",
+            "recovery would end at LSN {}, before the latest commits: {why}. Hint: use another copy of the repository; \
+             to give up those commits, set bootstrap.from_backup_timeline: {timeline} in the node files (`init --timeline {timeline}`), \
+             and restart the daemons",
             self.end(),
             timeline = self.timeline
         ))
@@ -381,7 +382,8 @@ impl Catalog {
         let reach = self.reach(backup.wal.start);
         if reach < self.end_for(target) || self.damaged.contains(&self.segment_name(reach)) {
             permanent!(
-                "could not reach {target}: {}. Hint: choose a target before LSN {reach}, or after the end of a later backup; if there is a second repository, try it with --repo",
+                "could not reach {target}: {}. Hint: choose a target before LSN {reach}, or after the end of a later backup; \
+                 if there is a second repository, try it with --repo",
                 self.lacks(&self.segment_name(reach))
             )
         } else if *target == RecoveryTarget::Latest {

@@ -98,7 +98,8 @@ pub(super) fn describe(restore: &Restore) -> String {
                 ),
             };
             format!(
-                "a read-only copy on {member} was recovered up to {what}{last}\nConnect on {member}, as root or as PostgreSQL's user: psql {}\n{next}",
+                "a read-only copy on {member} was recovered up to {what}{last}\nConnect on {member}, as root or as PostgreSQL's user: \
+                 psql {}\n{next}",
                 copy.connection
             )
         }
@@ -107,7 +108,8 @@ pub(super) fn describe(restore: &Restore) -> String {
         (Cutover(_), ..) => "archiving the last WAL and stopping the primary".to_owned(),
         (Exchange, ..) => format!("starting {member} as the primary with the copy's data"),
         (Serving, _, replaced) => format!(
-            "clients use the restored data; the standbys rejoin by themselves\nThe former data remains in the repository as timeline {}.\nKeep the restored data: matriarch restore finish\nReturn to the former data: matriarch restore rollback",
+            "clients use the restored data; the standbys rejoin by themselves\nThe former data remains in the repository as timeline {}.\n\
+             Keep the restored data: matriarch restore finish\nReturn to the former data: matriarch restore rollback",
             replaced
                 .as_ref()
                 .map(|replaced| replaced.end.timeline)

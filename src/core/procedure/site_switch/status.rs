@@ -77,7 +77,10 @@ impl SiteStatus {
             _ => None,
         };
         let pending = archive.filter(|archive| archive.complete.map(|end| end.timeline) < state.timeline());
-        let conflict = conflict.or(pending.map(|_| "its WAL archive has not been completed since the last promotion. Hint: try again later, and see `matriarch status`".to_owned()));
+        let conflict = conflict.or(pending.map(|_| {
+            "its WAL archive has not been completed since the last promotion. Hint: try again later, and see `matriarch status`"
+                .to_owned()
+        }));
         Self {
             cluster: state.cluster_info(&facts.scope),
             token: state.handover.token.map(|token| token.to_string()),

@@ -113,7 +113,8 @@ async fn needs_archive(ops: &PostgresOps, change: &VersionChange) -> Result<bool
     )
 }
 
-/// Waits until the segments that are queued now are archived: the old version archives nothing after the cutover, and its WAL is removed with it.
+/// Waits until the segments that are queued now are archived: the old version archives nothing after the cutover, and its WAL is removed
+/// with it.
 async fn require_archived(ops: &PostgresOps, timeout: Duration) -> Result<(), Failure> {
     let began = clock::now();
     let mut newest = None;

@@ -199,7 +199,8 @@ impl<'a> Site<'a> {
             haproxy = haproxy.replace(&format!("10.0.0.1{}", other + 1), &network::ip(other).to_string());
         }
         let keepalived = format!(
-            "vrrp_instance one {{\n interface eth0\n virtual_router_id 51\n state BACKUP\n nopreempt\n advert_int 1\n virtual_ipaddress {{\n {VIRTUAL_IP}/24\n }}\n}}\n"
+            "vrrp_instance one {{\n interface eth0\n virtual_router_id 51\n state BACKUP\n nopreempt\n advert_int 1\n virtual_ipaddress \
+             {{\n {VIRTUAL_IP}/24\n }}\n}}\n"
         );
         let dir = self.testbed.cluster.dir().join(format!("frontend{node}"));
         std::fs::create_dir_all(&dir)?;
