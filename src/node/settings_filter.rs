@@ -532,10 +532,15 @@ impl SettingsFilter {
         {
             Ok(found) => {
                 let hba = match found.hba {
-                    None if new.hba != old.hba || new.parameters.get("ssl") != old.parameters.get("ssl") => self.lockout(&new, after.use_pg_rewind, scope).await.unwrap_or_else(|why| {
-                        Some(format!("could not check that these rules admit the daemon and replication: {why}. \
-                             Hint: try again"))
-                    }),
+                    None if new.hba != old.hba || new.parameters.get("ssl") != old.parameters.get("ssl") => {
+                        let lockout = self.lockout(&new, after.use_pg_rewind, scope).await;
+                        lockout.unwrap_or_else(|why| {
+                            Some(format!(
+                                "could not check that these rules admit the daemon and replication: {why}. \
+                                 Hint: try again"
+                            ))
+                        })
+                    }
                     invalid => invalid,
                 };
                 let files = [("pg_hba", hba), ("pg_ident", found.ident)];

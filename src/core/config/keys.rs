@@ -256,8 +256,11 @@ const SECTIONS: &[&[Key]] = &[
     PostgresSettings::ROWS,
     &[
         other("proxy.tls", Any, Ignored("the proxy always terminates TLS. Hint: remove the key")),
-        other("proxy.pool_mode|pool_size|default_pool_size|max_server_connections|max_pinned_connections|query_wait_timeout|pin_on_unknown_code|debug_always_release", Any, Ignored("the proxy no longer pools connections; PgBouncer does. Hint: remove the key")),
-        other("bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname", Any, Ignored(NODE_ONLY)),
+        other("proxy.pool_mode|pool_size|default_pool_size|max_server_connections|max_pinned_connections|query_wait_timeout|\
+            pin_on_unknown_code|debug_always_release", Any,
+            Ignored("the proxy no longer pools connections; PgBouncer does. Hint: remove the key")),
+        other("bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|\
+            database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname", Any, Ignored(NODE_ONLY)),
         used("bootstrap.dcs.backup_detached", Number(1, 2), Optional("2"), "The number of one of two backup repositories that is not \
             used, because it is unavailable. It receives no WAL meanwhile."),
         used("bootstrap.dcs.postgresql.create_replica_methods", List, Optional("[pgbackrest, basebackup]"), "Default for nodes that do \

@@ -14,7 +14,8 @@ section! {
     pub struct Log in "log";
     fn read_fields(reader, key, plain_format: LogFormat, json_keys: Option<Vec<(String, LogField)>>);
 
-    ["level", Choice(&["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "NOTSET", "WARN", "FATAL"]), Default("INFO"), "Minimum severity of logged messages."]
+    ["level", Choice(&["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "NOTSET", "WARN", "FATAL"]), Default("INFO"),
+        "Minimum severity of logged messages."]
     level: String = reader.choice(key).unwrap_or_default().to_owned();
 
     ["loggers", Table, Optional("{matriarch.api: WARNING}"), "Log levels for individual Matriarch modules."]

@@ -46,7 +46,8 @@ section! {
         PATH, or else the newest installation found."].fixed().variable()
     bin_dir: Option<PathBuf> = reader.path(key);
 
-    ["bin_name.pg_ctl|initdb|pg_controldata|pg_basebackup|postgres|pg_isready|pg_rewind|pg_waldump", Text, Optional("pg_ctl"), "Alternative file name of this binary."].fixed();
+    ["bin_name.pg_ctl|initdb|pg_controldata|pg_basebackup|postgres|pg_isready|pg_rewind|pg_waldump", Text, Optional("pg_ctl"),
+        "Alternative file name of this binary."].fixed();
     /// Binaries with other file names: standard name -> local name.
     bin_name: BTreeMap<String, String> = reader.section("postgresql.bin_name", Reader::text);
 
@@ -78,15 +79,23 @@ section! {
     ["authentication.superuser|replication|rewind.password", Secret, Optional("a-secret"), "Password of the role. If not set, \
         the server must accept the role without one, for example by peer or certificate authentication."];
     ["authentication.superuser|replication|rewind.sslmode", Choice(SSLMODES), Optional("prefer"), "libpq's sslmode."];
-    ["authentication.superuser|replication|rewind.sslkey", Pem(PrivateKey), Optional("/etc/matriarch/pg.key"), "Private key of the client certificate."];
+    ["authentication.superuser|replication|rewind.sslkey", Pem(PrivateKey), Optional("/etc/matriarch/pg.key"),
+        "Private key of the client certificate."];
     ["authentication.superuser|replication|rewind.sslpassword", Secret, Optional("key-secret"), "Password of the private key."];
-    ["authentication.superuser|replication|rewind.sslcert", Pem(Certificate), Optional("/etc/matriarch/pg.crt"), "Client certificate of the role."];
-    ["authentication.superuser|replication|rewind.sslrootcert", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "CA certificates for verifying the server's certificate."];
-    ["authentication.superuser|replication|rewind.sslcrl", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list."];
-    ["authentication.superuser|replication|rewind.sslcrldir", Path, Optional("/etc/matriarch/crl"), "Directory of certificate revocation lists."];
-    ["authentication.superuser|replication|rewind.sslnegotiation", Choice(&["postgres", "direct"]), Optional("postgres"), "libpq's sslnegotiation."];
-    ["authentication.superuser|replication|rewind.gssencmode", Choice(&["disable", "prefer", "require"]), Optional("prefer"), "libpq's gssencmode."];
-    ["authentication.superuser|replication|rewind.channel_binding", Choice(&["disable", "prefer", "require"]), Optional("prefer"), "libpq's channel_binding."];
+    ["authentication.superuser|replication|rewind.sslcert", Pem(Certificate), Optional("/etc/matriarch/pg.crt"),
+        "Client certificate of the role."];
+    ["authentication.superuser|replication|rewind.sslrootcert", Pem(Certificate), Optional("/etc/matriarch/ca.crt"),
+        "CA certificates for verifying the server's certificate."];
+    ["authentication.superuser|replication|rewind.sslcrl", Pem(Revocations), Optional("/etc/matriarch/ca.crl"),
+        "Certificate revocation list."];
+    ["authentication.superuser|replication|rewind.sslcrldir", Path, Optional("/etc/matriarch/crl"),
+        "Directory of certificate revocation lists."];
+    ["authentication.superuser|replication|rewind.sslnegotiation", Choice(&["postgres", "direct"]), Optional("postgres"),
+        "libpq's sslnegotiation."];
+    ["authentication.superuser|replication|rewind.gssencmode", Choice(&["disable", "prefer", "require"]), Optional("prefer"),
+        "libpq's gssencmode."];
+    ["authentication.superuser|replication|rewind.channel_binding", Choice(&["disable", "prefer", "require"]), Optional("prefer"),
+        "libpq's channel_binding."];
 
     { other("postgresql.superuser.username", Text, OldName("postgresql.authentication.superuser")) };
     { other("postgresql.superuser.password", Secret, OldName("postgresql.authentication.superuser")) };

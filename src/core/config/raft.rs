@@ -62,7 +62,8 @@ section! {
         report_interval + 500 ms."].fixed()
     election_max_ms: u64 = reader.duration_ms(key);
 
-    { other("raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout", Any, IgnoredGroup("Raft timing is configured with heartbeat_interval, election_min and election_max")) };
+    { other("raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout", Any,
+        IgnoredGroup("Raft timing is configured with heartbeat_interval, election_min and election_max")) };
 }
 
 impl RaftConfig {

@@ -50,7 +50,8 @@ section! {
     ["http_extra_headers", Table, Optional("{X-Frame-Options: SAMEORIGIN}"), "Headers added to every response."]
     http_extra_headers: BTreeMap<String, String> = reader.parameters(key);
 
-    ["https_extra_headers", Table, Optional("{Strict-Transport-Security: max-age=31536000}"), "Headers added to every response sent over TLS."]
+    ["https_extra_headers", Table, Optional("{Strict-Transport-Security: max-age=31536000}"),
+        "Headers added to every response sent over TLS."]
     https_extra_headers: BTreeMap<String, String> = reader.parameters(key);
 
     ["server_tokens", Choice(&["original", "minimal", "productonly"]), Default("original"), "Amount of detail in the Server header; \

@@ -286,7 +286,8 @@ mod tests {
     #[test]
     fn old_names_units_and_quoted_numbers_are_understood() {
         let json = r#"{"ttl": "2.5", "loop_wait": 2, "master_start_timeout": "5min", "maximum_lag_on_failover": "1MB",
-            "report_interval": "100ms", "member_slots_ttl": "1h", "synchronous_mode": "true", "sync_standby_timeout": "1.5", "maximum_lag_on_syncnode": -1, "failsafe_mode": "off", "slots": {},
+            "report_interval": "100ms", "member_slots_ttl": "1h", "synchronous_mode": "true", "sync_standby_timeout": "1.5",
+            "maximum_lag_on_syncnode": -1, "failsafe_mode": "off", "slots": {},
             "postgresql": {"use_slots": "no", "parameters": {"hot_standby": true, "max_connections": 200, "work_mem": null}}}"#;
         let found = settings(json).unwrap();
         assert_eq!(found.ttl_ms, 2_500);

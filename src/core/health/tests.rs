@@ -171,7 +171,10 @@ const SITUATIONS: &[Situation] = {
         ("a witness", Ok, become_witness),
         ("a standby cluster", Ok, become_standby_cluster),
         ("one failure of archive_command", Ok, |f| archiver(f, 2_000, Some("000000010000000000000005"))),
-        ("clocks differ slightly, and a report is old", Ok, |f| { clocks(f, [100, 103, 94]); Arc::make_mut(&mut f.members)[2].age_ms = 2_500; }),
+        ("clocks differ slightly, and a report is old", Ok, |f| {
+            clocks(f, [100, 103, 94]);
+            Arc::make_mut(&mut f.members)[2].age_ms = 2_500;
+        }),
         ("clocks differ", Warning, |f| clocks(f, [100, 3_700, 90])),
         ("recent backups", Ok, |f| backups(f, -1, -1)),
         ("an old backup", Warning, |f| backups(f, -3, 0)),
@@ -183,56 +186,116 @@ const SITUATIONS: &[Situation] = {
         ("the same with a witness", Warning, |f| { become_witness(f); store(f, r#"{"synchronous_mode":"quorum"}"#); }),
         ("a witness in strict mode", Warning, |f| { become_witness(f); Arc::make_mut(&mut f.settings).synchronous_mode_strict = true; }),
         ("one machine is off", Warning, |f| { leave_quorum(f, 2); Arc::make_mut(&mut f.members)[2].age_ms = 60_000; }),
-        ("a long ttl does not hide that", Warning, |f| { Arc::make_mut(&mut f.settings).ttl_ms = 30_000; Arc::make_mut(&mut f.members)[2].age_ms = 5_000; }),
+        ("a long ttl does not hide that", Warning, |f| {
+            Arc::make_mut(&mut f.settings).ttl_ms = 30_000;
+            Arc::make_mut(&mut f.members)[2].age_ms = 5_000;
+        }),
         ("both standbys lag", Warning, |f| { asynchronous(f); postgres(f, 0).location = Some(Lsn(1 << 30)); }),
-        ("both standbys sort differently", Warning, |f| Arc::make_mut(&mut f.state).collation_mismatches = [1, 2].map(|n| (name(n), "libc da_DK".to_owned())).into()),
+        ("both standbys sort differently", Warning, |f| {
+            Arc::make_mut(&mut f.state).collation_mismatches = [1, 2].map(|n| (name(n), "libc da_DK".to_owned())).into();
+        }),
         ("a stalled standby", Warning, |f| leave_quorum(f, 2)),
         ("a pause", Warning, |f| Arc::make_mut(&mut f.state).pause = Pause::On),
-        ("a standby cannot load the commit hold", Warning, |f| measured(f, 1).hold_error = Some("it has not been tested with PostgreSQL 20".to_owned())),
-        ("a role omits the commit hold", Warning, |f| measured(f, 0).uncovered.get_or_insert_default().overrides = vec!["role app".to_owned()]),
-        ("sessions precede the commit hold", Warning, |f| measured(f, 0).uncovered = Some(crate::cluster::UncoveredSessions { count: 2, pids: vec![7, 9], overrides: Vec::new() })),
+        ("a standby cannot load the commit hold", Warning, |f| {
+            measured(f, 1).hold_error = Some("it has not been tested with PostgreSQL 20".to_owned());
+        }),
+        ("a role omits the commit hold", Warning, |f| {
+            measured(f, 0).uncovered.get_or_insert_default().overrides = vec!["role app".to_owned()];
+        }),
+        ("sessions precede the commit hold", Warning, |f| {
+            measured(f, 0).uncovered = Some(crate::cluster::UncoveredSessions { count: 2, pids: vec![7, 9], overrides: Vec::new() });
+        }),
         ("a role does not wait", Warning, |f| server(f, 0).weak_commits = vec!["role app (local)".to_owned()]),
-        ("members differ", Warning, |f| { postgres(f, 2).server_version = 150_017; for (n, digest) in ["a", "a", "other"].into_iter().enumerate() { server(f, n).hba_digest = digest.to_owned(); } }),
+        ("members differ", Warning, |f| {
+            postgres(f, 2).server_version = 150_017;
+            for (n, digest) in ["a", "a", "other"].into_iter().enumerate() { server(f, n).hba_digest = digest.to_owned(); }
+        }),
         ("a release that is too old", Critical, |f| measured(f, 2).version = "0.9.0".to_owned()),
         ("an untested version", Warning, |f| for n in 0..3 { postgres(f, n).server_version = 250_000; }),
         ("transaction IDs run out", Warning, |f| server(f, 0).xid_age = 1_200_000_000),
         ("replay is blocked", Warning, |f| server(f, 1).replay_stalled_ms = 40_000),
         ("the binary was replaced", Warning, |f| measured(f, 1).outdated = vec!["guard".to_owned(), "proxy".to_owned()]),
         ("a limit is lowered", Warning, |f| postgres(f, 0).pending_restart = vec![("max_connections".into(), "200".into(), "100".into())]),
-        ("PostgreSQL was updated", Warning, |f| postgres(f, 1).pending_restart = vec![("server_version".into(), "15.18".into(), "15.20".into())]),
+        ("PostgreSQL was updated", Warning, |f| {
+            postgres(f, 1).pending_restart = vec![("server_version".into(), "15.18".into(), "15.20".into())];
+        }),
         ("PostgreSQL was removed", Critical, |f| measured(f, 1).installation.as_mut().unwrap().start_error = Some("no binaries".into())),
-        ("a standby would discard WAL", Warning, |f| for (n, state) in [(0, Archiving::On), (2, Archiving::Off)] { server(f, n).archiving = Some(state); }),
-        ("the files of a standby cannot be read", Unknown, |f| { server(f, 0).hba_digest = "a".into(); server(f, 2).hba_digest.clear(); server(f, 1).hba_digest = "a".into(); measured(f, 2).error = Some("could not read its configuration files".into()); }),
-        ("the primary's sessions cannot be listed", Unknown, |f| { measured(f, 0).error = Some("could not list its sessions".into()); measured(f, 0).error_topic = Some(crate::cluster::Topic::Durability); }),
+        ("a standby would discard WAL", Warning, |f| {
+            for (n, state) in [(0, Archiving::On), (2, Archiving::Off)] { server(f, n).archiving = Some(state); }
+        }),
+        ("the files of a standby cannot be read", Unknown, |f| {
+            server(f, 0).hba_digest = "a".into();
+            server(f, 2).hba_digest.clear();
+            server(f, 1).hba_digest = "a".into();
+            measured(f, 2).error = Some("could not read its configuration files".into());
+        }),
+        ("the primary's sessions cannot be listed", Unknown, |f| {
+            measured(f, 0).error = Some("could not list its sessions".into());
+            measured(f, 0).error_topic = Some(crate::cluster::Topic::Durability);
+        }),
         ("a standby is read-only", Warning, |f| server(f, 2).is_read_only = true),
-        ("a standby lacks its pre_promote", Warning, |f| measured(f, 1).installation.as_mut().unwrap().promotion_error = Some("pre_promote is missing".into())),
+        ("a standby lacks its pre_promote", Warning, |f| {
+            measured(f, 1).installation.as_mut().unwrap().promotion_error = Some("pre_promote is missing".into());
+        }),
         ("the primary discards WAL", Critical, |f| server(f, 0).archiving = Some(Archiving::Ceased)),
         ("one standby lacks a locale", Warning, |f| lack_locale(f, 1)),
         ("both standbys lack it", Warning, |f| (1..3).for_each(|n| lack_locale(f, n))),
         ("no free inodes", Critical, |f| measured(f, 2).inodes = [("/srv/pg".to_owned(), Usage { used: 9, limit: 9 })].into()),
         ("a forgotten slot", Warning, |f| server(f, 0).inactive_slot = Some(("cdc".to_owned(), 20 << 30))),
-        ("a standby would not archive", Warning, |f| for (n, mode) in [(0, "on"), (2, "off")] { measured(f, n).shared_settings.insert("archive_mode".into(), mode.into()); }),
-        ("a standby has much WAL to replay", Warning, |f| { let p = postgres(f, 1); p.received = p.replayed.map(|at| crate::cluster::Lsn(at.0 + (900 << 20))); p.replay_rate = Some(60 << 20); }),
-        ("the same at an unknown rate", Warning, |f| { let p = postgres(f, 1); p.received = p.replayed.map(|at| crate::cluster::Lsn(at.0 + (900 << 20))); }),
-        ("a delayed standby in strict mode", Warning, |f| { Arc::make_mut(&mut f.settings).synchronous_mode_strict = true; server(f, 1).delays_replay = true; }),
+        ("a standby would not archive", Warning, |f| {
+            for (n, mode) in [(0, "on"), (2, "off")] { measured(f, n).shared_settings.insert("archive_mode".into(), mode.into()); }
+        }),
+        ("a standby has much WAL to replay", Warning, |f| {
+            let p = postgres(f, 1);
+            p.received = p.replayed.map(|at| crate::cluster::Lsn(at.0 + (900 << 20)));
+            p.replay_rate = Some(60 << 20);
+        }),
+        ("the same at an unknown rate", Warning, |f| {
+            let p = postgres(f, 1);
+            p.received = p.replayed.map(|at| crate::cluster::Lsn(at.0 + (900 << 20)));
+        }),
+        ("a delayed standby in strict mode", Warning, |f| {
+            Arc::make_mut(&mut f.settings).synchronous_mode_strict = true;
+            server(f, 1).delays_replay = true;
+        }),
         ("a standby leader does not replay", Warning, |f| { become_standby_cluster(f); postgres(f, 0).replay_paused = true; }),
         ("the upstream server is a standby", Warning, |f| upstream(f).is_primary = false),
         ("the upstream server is silent", Critical, |f| upstream(f).age_ms = 9_000),
         ("a standby cluster lags", Warning, |f| upstream(f).end.lsn.0 += 1 << 30),
-        ("a demoted cluster has no primary to follow", Critical, |f| { upstream(f).is_primary = false; Arc::make_mut(&mut f.state).handover.role = ClusterRole::Demoted; }),
+        ("a demoted cluster has no primary to follow", Critical, |f| {
+            upstream(f).is_primary = false;
+            Arc::make_mut(&mut f.state).handover.role = ClusterRole::Demoted;
+        }),
         ("the upstream stream is stalled", Critical, |f| { become_standby_cluster(f); server(f, 0).upstream_stalled_ms = 12_000; }),
-        ("the primary acknowledges alone", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); Arc::make_mut(&mut f.state).sync.quorums[0].count = 0; }),
-        ("the synchronous standbys are not confirmed", Critical, |f| Arc::make_mut(&mut f.state).sync.quorums.insert(0, crate::cluster::Quorum::only(name(0), None))),
-        ("a strict primary has never had a standby", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); report(f, 0).serves = false; }),
+        ("the primary acknowledges alone", Critical, |f| {
+            leave_quorum(f, 1);
+            leave_quorum(f, 2);
+            Arc::make_mut(&mut f.state).sync.quorums[0].count = 0;
+        }),
+        ("the synchronous standbys are not confirmed", Critical, |f| {
+            Arc::make_mut(&mut f.state).sync.quorums.insert(0, crate::cluster::Quorum::only(name(0), None));
+        }),
+        ("a strict primary has never had a standby", Critical, |f| {
+            leave_quorum(f, 1);
+            leave_quorum(f, 2);
+            report(f, 0).serves = false;
+        }),
         ("the gate stays closed", Critical, |f| report(f, 0).serves = false),
         ("commits wait", Critical, |f| server(f, 0).commit_wait_ms = 20_000),
         ("transaction IDs have run out", Critical, |f| server(f, 0).xid_age = 2_144_483_647),
-        ("the lock table is full", Critical, |f| { let it = measured(f, 0); it.server = None; it.is_lock_table_full = true; it.error = Some("out of shared memory for locks".into()); }),
+        ("the lock table is full", Critical, |f| {
+            let it = measured(f, 0);
+            it.server = None;
+            it.is_lock_table_full = true;
+            it.error = Some("out of shared memory for locks".into());
+        }),
         ("no free connection", Critical, |f| server(f, 0).connections = Usage { used: 97, limit: 97 }),
         ("a full disk", Critical, |f| measured(f, 2).volumes = [("/srv/pg".to_owned(), Usage { used: 98 << 30, limit: 100 << 30 })].into()),
         ("archive_command fails", Critical, |f| archiver(f, 6_000, Some("000000010000000000000005"))),
         ("archive_command hangs", Critical, |f| archiver(f, 40_000, None)),
-        ("a changed password", Critical, |f| measured(f, 2).replication_errors = Some([(name(1), "password authentication failed".to_owned())].into())),
+        ("a changed password", Critical, |f| {
+            measured(f, 2).replication_errors = Some([(name(1), "password authentication failed".to_owned())].into());
+        }),
         ("the primary's disk hangs", Critical, |f| fail(f, 0, Test::DataDisk, 6_000)),
         ("the primary's disk is slow", Warning, |f| fail(f, 0, Test::DataDisk, 0)),
         ("a standby's Raft disk fails", Warning, |f| fail(f, 2, Test::RaftDisk, 6_000)),
@@ -240,11 +303,20 @@ const SITUATIONS: &[Situation] = {
         ("a standby has no client link", Warning, |f| fail(f, 2, Test::ClientLink, 6_000)),
         ("a standby does not reach the primary", Warning, |f| fail(f, 2, Test::ReplicationLink, 6_000)),
         ("no member has the virtual IP", Critical, |f| report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), false))),
-        ("the standbys do not reach the virtual IP", Critical, |f| { report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), true)); (1..3).for_each(|n| measured(f, n).vip_failure = Some(crate::cluster::VipFailure { holder: "node0".into(), ports: [5432].into(), ..Default::default() })); }),
-        ("a standby accepts no connections on its Raft port", Warning, |f| (0..2).for_each(|n| report(f, n).late_responses = [(12, u32::MAX)].into())),
+        ("the standbys do not reach the virtual IP", Critical, |f| {
+            report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), true));
+            let failure = crate::cluster::VipFailure { holder: "node0".into(), ports: [5432].into(), ..Default::default() };
+            (1..3).for_each(|n| measured(f, n).vip_failure = Some(failure.clone()));
+        }),
+        ("a standby accepts no connections on its Raft port", Warning, |f| {
+            (0..2).for_each(|n| report(f, n).late_responses = [(12, u32::MAX)].into());
+        }),
         ("the checkpointer is suspended", Warning, |f| measured(f, 0).suspended = vec!["checkpointer (PID 7)".to_owned()]),
         ("a standby cluster does not stream", Critical, |f| { become_standby_cluster(f); postgres(f, 0).replication_state = None; }),
-        ("no majority", Critical, |f| { f.last_seen = Moment(NOW.0 - 60_000); f.raft.silent_voters = vec!["node0".into(), "node2".into()]; }),
+        ("no majority", Critical, |f| {
+            f.last_seen = Moment(NOW.0 - 60_000);
+            f.raft.silent_voters = vec!["node0".into(), "node2".into()];
+        }),
         ("no contact with the leader", Unknown, |f| f.last_seen = Moment(NOW.0 - 60_000)),
         ("no measurements", Unknown, |f| report(f, 2).monitoring.measurements = None),
         ("logins were not tested", Unknown, |f| measured(f, 2).replication_errors = None),

@@ -138,8 +138,9 @@ impl Target {
         let ((), assembly) = tokio::try_join!(self.check(), self.fetch(source, place))?;
         tokio::select! {
             linked = self.link_tables(assembly) => linked?,
-            () = self.send_keepalives(source) => return Err(transient!("creating hard links to the table files timed out after \
-                {LINKS_S} s")),
+            () = self.send_keepalives(source) => {
+                return Err(transient!("creating hard links to the table files timed out after {LINKS_S} s"));
+            }
         }
         self.copy_group_access().await?;
         self.record_copy(Stage::Linked, Some(source.copy))?;
