@@ -65,7 +65,7 @@ impl SiteStatus {
             "its replay is delayed. Hint: remove standby_cluster.recovery_min_apply_delay first".to_owned()
         }));
         // The other cluster does not learn what remains to be archived. Waiting does not close a gap that is already reported.
-        let has_gap = |leader: &&Report| {
+        let has_gap = |leader: &Report| {
             leader
                 .monitoring
                 .conditions
@@ -86,7 +86,7 @@ impl SiteStatus {
             token: state.handover.token.map(|token| token.to_string()),
             others: state.remote_clusters.values().map(other).collect(),
             lag,
-            archive_incomplete: pending.is_some() || leader.as_ref().is_some_and(has_gap),
+            archive_incomplete: pending.is_some() || leader.is_some_and(has_gap),
             obstacle: conflict.or_else(|| {
                 state
                     .pause
