@@ -8,7 +8,7 @@
 //! *duty* from the agreed state.
 //!
 //! ```text
-//!   leader:  core::leader::reports --> core::decide::rules::plan, else core::procedure::plan --> Raft log
+//!   leader:  core::leader::reports --> core::decide::rules::decide, or core::procedure::plan --> Raft log
 //!                   ^                                                                               |
 //!   node:    core::node::report                                        node::machine, core::cluster::apply
 //!                   ^                                                                               |
@@ -68,15 +68,16 @@
 //! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
 //! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |
 //! | `core/connect` | the connection strings of applications | |
+//! | `core/hba` | the matching of access rules, for PostgreSQL's files and for the proxy | |
 //! | `core/config` | the node file and the dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table` |
 //! | `core/postgres` | the types in which `postgres` reports what it observes | |
-//! | `base` | what several crates need of the system | the only `clock`, `durable` writes, processes that outlive the daemon (`helper`), `tls`, `sys` |
+//! | `base` | what several crates need of the system | the only `clock`, `durable` writes, processes that outlive the daemon (`helper`), the reader of `/proc` (`proc`), `tls`, `sys` |
 //! | `guard` | the process between the daemon and PostgreSQL | the enforcement of the lease (`guard_loop`), the `watchdog` |
 //! | `postgres` | PostgreSQL's binaries, files and SQL | `datadir`, `wal`, `slots`, `conf`, pgBackRest (`backup`), `upgrade`, all other servers (`private`), the limit of long work (`stall`) |
 //! | `proxy` | client connections, in a process of its own | a `client`, the move of a session (`moving`), the protocol (`session`) |
 //! | [`node`] | the driver of every node | `operations` (one file each), `periodic` checks such as those of `monitor`, `backup` jobs, the `ledger` |
 //! | [`leader`] | the driver of the Raft leader | operators' `requests`, `membership` |
-//! | [`api`] | the REST API | the table in `route`, JSON responses (`documents`), changes (`requests`), probes (`health`), `metrics` |
+//! | [`api`] | the REST API | the table in `route`, JSON responses (`documents`), changes (`requests`, and their `bodies`), probes (`health`), `metrics` |
 //! | [`cli`] | the command line | the file of a command's name in `commands` |
 //! | [`daemon`] | the start, reload and stop of `matriarch run` | the order in which the parts start; [`renewal`] rereads the node file |
 //! | `proxy_control`, [`vip`], [`notify`] | the routing of clients: by the proxy, the virtual IP, HAProxy and PgBouncer | |

@@ -82,7 +82,7 @@ pub async fn verify(cluster: &TestCluster, node: usize, writes: &[Write]) -> Ver
         .postgres
         .sql(
             "SELECT coalesce(string_agg(writer || ':' || seq || ':' || n, ' '), '') FROM \
-              (SELECT writer, seq, count(*) AS n FROM judge GROUP BY 1, 2) AS rows",
+              (SELECT writer, seq, count(*) AS n FROM writer_rows GROUP BY 1, 2) AS rows",
         )
         .await
         .unwrap_or_else(|error| panic!("the rows cannot be read on {}: {error}", cluster.nodes[node].name));

@@ -56,7 +56,7 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
             voters: raft.voters.clone(),
         },
         sync: explain_sync::sync(&view),
-        standing: facts.standing.as_ref().map(|s| RuleInForce {
+        leader_status: facts.leader_status.as_ref().map(|s| RuleInForce {
             rule: s.rule.clone(),
             reason: s.reason.clone(),
         }),
@@ -144,12 +144,12 @@ fn event(event: &Event) -> EventEntry {
 fn member_status(view: &View<'_>, name: &MemberName, member: &Member) -> MemberStatus {
     let endpoint = member.info.postgres.as_ref();
     // The leader's verdict on who may be promoted holds only while there is a leader that could promote.
-    let standing = if view.facts.is_fresh(view.now) {
-        view.facts.standing.as_ref()
+    let leader_status = if view.facts.is_fresh(view.now) {
+        view.facts.leader_status.as_ref()
     } else {
         None
     };
-    let verdict = standing.and_then(|s| s.candidates.iter().find(|(candidate, _)| candidate == name));
+    let verdict = leader_status.and_then(|s| s.candidates.iter().find(|(candidate, _)| candidate == name));
     let (report, age_ms) = view.report(name).unzip();
     let postgres = report.and_then(|report| report.postgres.as_ref());
     let lsn = postgres.and_then(|postgres| postgres.location.or(postgres.received.max(postgres.replayed)));

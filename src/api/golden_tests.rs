@@ -461,7 +461,7 @@ fn explain_reports_the_reasons() {
     let mut facts = facts(0);
     let state = Arc::make_mut(&mut facts.state);
     state.members.get_mut(&name(2)).unwrap().fitness = Fitness::Unfit("it lost the stream".into());
-    facts.standing = None;
+    facts.leader_status = None;
     let document = body("/explain", &facts);
     assert_eq!(document["members"][2]["unfit_reason"], "it lost the stream");
     assert_eq!(

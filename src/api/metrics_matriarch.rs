@@ -219,9 +219,9 @@ fn members(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         names.filter(|name| view.fresh_report(name).is_some()).count(),
     );
     if facts.is_fresh(now)
-        && let Some(standing) = &facts.standing
+        && let Some(leader_status) = &facts.leader_status
     {
-        let may = standing
+        let may = leader_status
             .candidates
             .iter()
             .filter(|(_, why_not)| why_not.is_none());

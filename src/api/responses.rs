@@ -4,7 +4,7 @@
 //! words such as `origin` are strings, so that a new one is no error. A key that every supported version sends, and on which a command
 //! bases a decision, is required, even if its value can be null. A key that is added later must be an `Option` that means unknown.
 
-use matriarch_core::cluster::{LeaderStatus, MemberName, Timeline};
+use matriarch_core::cluster::{KnownRule, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::ops::Not;
@@ -121,8 +121,8 @@ pub(crate) struct ExplainDocument {
     /// `None` if commits do not wait for standbys and never did.
     #[serde(deserialize_with = "Option::deserialize")]
     pub(crate) sync: Option<SyncStatus>,
-    #[serde(deserialize_with = "Option::deserialize")]
-    pub(crate) standing: Option<RuleInForce>,
+    #[serde(rename = "standing", deserialize_with = "Option::deserialize")]
+    pub(crate) leader_status: Option<RuleInForce>,
     pub(crate) members: Vec<MemberStatus>,
     /// The newest last.
     pub(crate) events: Vec<EventEntry>,
@@ -214,7 +214,7 @@ pub(crate) struct RuleInForce {
 impl RuleInForce {
     /// Whether the responding node has found no Raft group. It reaches this verdict by itself.
     pub(crate) fn is_without_group(&self) -> bool {
-        self.rule == LeaderStatus::without_group("").rule
+        self.rule == KnownRule::NoGroup.name()
     }
 }
 

@@ -235,7 +235,7 @@ fn explanations() {
     );
 
     let mut lost = facts(2);
-    lost.standing = None;
+    lost.leader_status = None;
     lost.raft.leader = None;
     let state = Arc::make_mut(&mut lost.state);
     state.ttl_ms = 2_500;

@@ -64,7 +64,7 @@ pub(crate) fn facts(node: usize) -> Facts {
             Vec::new()
         },
         latest_end: (node != 0).then_some(AT),
-        standing: Some(standing()),
+        leader_status: Some(leader_status()),
         last_seen_s: 1_795_228_888,
         last_seen: Moment(NOW.0 - 120),
         loop_at: Moment(NOW.0 - 80),
@@ -281,7 +281,7 @@ fn measurements() -> Measurements {
     }
 }
 
-fn standing() -> LeaderStatus {
+fn leader_status() -> LeaderStatus {
     LeaderStatus {
         procedures: Default::default(),
         rule: "primary-running".into(),

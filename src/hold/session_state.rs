@@ -18,6 +18,7 @@ const MAX_FUNCTIONS: usize = 1_024;
 /// No function has this OID, so a session that has used it is not moved.
 const UNKNOWN: u32 = 0;
 
+type Assign = unsafe extern "C" fn(f64, *const c_int);
 type Show = unsafe extern "C" fn() -> *const c_char;
 type NeedsHook = unsafe extern "C" fn(u32) -> bool;
 type FunctionHook = unsafe extern "C" fn(c_int, *const Function, Pointer);
@@ -45,6 +46,7 @@ unsafe extern "C" {
         assign: Pointer,
         show: Show,
     );
+    fn assign_random_seed(seed: f64, is_requested: *const c_int);
     fn GetConfigOptionFlags(name: *const c_char, missing_ok: bool) -> c_int;
     /// Each parameter begins with its name. The count is set from version 16 on.
     fn get_guc_variables(count: *mut c_int) -> *const *const *const c_char;
@@ -86,7 +88,46 @@ pub(crate) unsafe fn install() {
         fmgr_hook = Some(on_call);
         NEXT_ACCESS_HOOK = object_access_hook;
         object_access_hook = Some(on_access);
+        watch_seed();
     }
+}
+
+/// PostgreSQL's description of every parameter, which begins with its name.
+unsafe fn parameters() -> impl Iterator<Item = *const *const c_char> {
+    unsafe {
+        let mut count = dlsym(null_mut(), c"GetNumConfigOptions".as_ptr()).map_or(0, |count| count());
+        let all = get_guc_variables(&mut count);
+        (0..count).map(move |at| *all.offset(at as isize))
+    }
+}
+
+/// Replaces the function that applies `SET seed`. Its place in the description differs between versions, so it is found by its value.
+unsafe fn watch_seed() {
+    /// No description is longer, and that of `seed` is followed by others.
+    const WORDS: usize = 40;
+    unsafe {
+        let Some(seed) = parameters().find(|name| CStr::from_ptr(**name) == c"seed") else {
+            return;
+        };
+        let mut words = (0..WORDS).map(|at| seed.cast::<*const ()>().cast_mut().add(at));
+        if let Some(hook) = words.find(|word| **word == assign_random_seed as Assign as *const ()) {
+            *hook = on_seed as Assign as *const ();
+        }
+    }
+}
+
+unsafe extern "C" fn on_seed(seed: f64, is_requested: *const c_int) {
+    unsafe {
+        if *is_requested != 0 {
+            note_seed();
+        }
+        assign_random_seed(seed, is_requested);
+    }
+}
+
+unsafe fn note_seed() {
+    IS_SEEDED.store(true, Relaxed);
+    unsafe { remember(UNKNOWN) }
 }
 
 unsafe fn define(name: &'static CStr, value: *mut *mut c_char, show: Show) {
@@ -150,8 +191,7 @@ unsafe extern "C" fn on_access(access: c_int, catalog: u32, oid: u32, part: c_in
             // PL/pgSQL evaluates a simple expression without starting the executor.
             deliver_deferred();
             if oid == SETSEED {
-                IS_SEEDED.store(true, Relaxed);
-                remember(UNKNOWN);
+                note_seed();
             }
         }
         if let Some(next) = NEXT_ACCESS_HOOK {
@@ -170,7 +210,7 @@ pub(crate) unsafe fn survives_discard() -> bool {
         c"pltcl_call_handler",
     ];
     let is_loaded = |symbol: &&CStr| unsafe { dlsym(null_mut(), symbol.as_ptr()) }.is_some();
-    IS_SEEDED.load(Relaxed) || COUNT.load(Relaxed) > 0 && STATEFUL.iter().any(is_loaded)
+    IS_SEEDED.load(Relaxed) || (COUNT.load(Relaxed) > 0 && STATEFUL.iter().any(is_loaded))
 }
 
 /// A line `OID XID` for each function.
@@ -188,11 +228,8 @@ unsafe extern "C" fn show_functions() -> *const c_char {
 unsafe extern "C" fn show_parameters() -> *const c_char {
     unsafe {
         let is_placeholder = if major_version() < 16 { 0x80 } else { 0x200 };
-        let mut count = dlsym(null_mut(), c"GetNumConfigOptions".as_ptr()).map_or(0, |count| count());
-        let all = get_guc_variables(&mut count);
         let text = makeStringInfo();
-        for at in 0..count {
-            let name = **all.offset(at as isize);
+        for name in parameters().map(|description| *description) {
             if GetConfigOptionFlags(name, true) & is_placeholder != 0 {
                 appendStringInfo(text, c"%s\n".as_ptr(), name);
             }

@@ -136,7 +136,7 @@ impl PeerService {
             revision,
             grant,
             duplicate_of,
-            standing: self.reports.standing(),
+            leader_status: self.reports.leader_status(),
             digest,
             writer_lease: self.reports.writer_lease(&self.state.latest(), clock::now()),
             vip_ms,

@@ -47,8 +47,8 @@ pub(super) fn facts(
         .map(|_| guard_status(observed));
     let waiting = || extra.raft.waiting.as_deref().map(LeaderStatus::without_group);
     // A group that is in service has a verdict of its own, and shows a conflict as a warning.
-    let is_answered =
-        answer.standing.is_some() && observed.now.since(answer.at) < Facts::patience_ms(&observed.settings);
+    let is_answered = answer.leader_status.is_some()
+        && observed.now.since(answer.at) < Facts::patience_ms(&observed.settings);
     let conflict = match &extra.raft.conflict {
         Some(conflict) if !is_answered => Some(LeaderStatus {
             rule: KnownRule::GroupConflict.name().to_owned(),
@@ -72,7 +72,7 @@ pub(super) fn facts(
         raft: raft_status(observed, extra),
         walsenders: probe.map(|probe| probe.walsenders.clone()).unwrap_or_default(),
         latest_end: probe.and_then(|probe| probe.latest_end),
-        standing: conflict.or_else(|| answer.standing.clone()).or_else(waiting),
+        leader_status: conflict.or_else(|| answer.leader_status.clone()).or_else(waiting),
         last_seen_s: answer.at_s,
         last_seen: answer.at,
         loop_at: observed.now,

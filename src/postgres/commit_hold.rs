@@ -93,7 +93,8 @@ impl CommitHold {
     /// Whether PostgreSQL's user can map the library, and it is this release's; blocking.
     pub fn is_intact(&self) -> bool {
         let _as_owner = files::as_owner();
-        let is_same = |file: PathBuf| std::fs::read(file).is_ok_and(|bytes| bytes == LIBRARY);
+        let is_same =
+            |file: PathBuf| file.is_file() && std::fs::read(file).is_ok_and(|bytes| bytes == LIBRARY);
         is_same(self.dir.join(LIBRARY_FILE)) && is_same(self.stand_in()) && !is_noexec(&self.dir)
     }
 

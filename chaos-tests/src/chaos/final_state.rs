@@ -43,7 +43,7 @@ pub async fn read(node: &Node) -> Result<FinalState, Error> {
     let rows = table(
         node,
         "SELECT coalesce(string_agg(writer || ':' || seq || ':' || n, ' '), '') FROM \
-         (SELECT writer, seq, count(*) AS n FROM judge GROUP BY 1, 2) AS rows",
+         (SELECT writer, seq, count(*) AS n FROM writer_rows GROUP BY 1, 2) AS rows",
     )
     .await?;
     let money = node.postgres.sql("SELECT sum(balance) FROM accounts").await?;
@@ -93,7 +93,7 @@ pub const DIGEST: &str = "SELECT md5(coalesce(string_agg(t, ' ' ORDER BY t), '')
      SELECT 'r' || k || ':' || v || ':' || version FROM registers UNION ALL \
      SELECT 'a' || id || ':' || balance FROM accounts UNION ALL \
      SELECT 'g' || id FROM ledger UNION ALL \
-     SELECT 'j' || writer || ':' || seq FROM judge) AS everything";
+     SELECT 'j' || writer || ':' || seq FROM writer_rows) AS everything";
 
 async fn table(node: &Node, query: &str) -> Result<Vec<Vec<String>>, Error> {
     let text = node.postgres.sql(query).await?;

@@ -30,7 +30,7 @@ pub async fn client(group: ClientGroup, number: u32) {
 async fn work(group: &ClientGroup, session: &Session, rng: &mut Rng) {
     // The sleep sometimes exceeds the timeout, so that statements are canceled even without a wait for a standby.
     let text = concat!(
-        "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
+        "INSERT INTO writer_rows SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
         crate::writer::timeline!()
     );
     let Ok(insert) = session.prepare(text).await else {

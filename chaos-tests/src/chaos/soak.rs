@@ -229,7 +229,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
     })
     .await?;
     primary
-        .query(DATABASES[1], "INSERT INTO judge VALUES (-2, 0)")
+        .query(DATABASES[1], "INSERT INTO writer_rows VALUES (-2, 0)")
         .await?;
     let before_cutover = digest(primary).await?;
     for (command, expected) in [
@@ -270,7 +270,7 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
 async fn digest(server: &Server) -> Result<Vec<String>, Error> {
     let mut all = Vec::new();
     for database in DATABASES.into_iter().chain(["postgres"]) {
-        let sql = "SELECT count(*) || ' ' || sum(hashtext(writer || ':' || seq)::int8) FROM judge";
+        let sql = "SELECT count(*) || ' ' || sum(hashtext(writer || ':' || seq)::int8) FROM writer_rows";
         all.extend(server.query(database, sql).await?);
     }
     Ok(all)

@@ -112,7 +112,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         return;
     };
     let (old, _) = cluster.await_separate_raft_leader(20).await;
-    let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
+    let piece = "SELECT pg_logical_emit_message(false, 'writer_rows', repeat('a', 700000))";
     // Write to the end of the last existing segment: PostgreSQL must need the next one before the node steps down for lack of space.
     let at_the_end = "SELECT NOT EXISTS (SELECT FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$' \
          AND name > pg_walfile_name(pg_current_wal_insert_lsn())) \
@@ -196,7 +196,7 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
     let (primary, _) = cluster.await_separate_raft_leader(20).await;
     let standby = cluster.others(primary)[0];
     let clients = Clients::start(&cluster).await;
-    let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
+    let piece = "SELECT pg_logical_emit_message(false, 'writer_rows', repeat('a', 700000))";
     cluster.disks[standby].fill();
     cluster
         .until("the standby's end", 30, async || {

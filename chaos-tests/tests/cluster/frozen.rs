@@ -26,7 +26,10 @@ async fn writer_without_timeout(node: &Node, number: i32) -> JoinHandle<Vec<u64>
         let mut answers = Vec::new();
         let mut row = 0_i64;
         while client
-            .execute("INSERT INTO judge VALUES ($1, $2)", &[&(100 + number), &row])
+            .execute(
+                "INSERT INTO writer_rows VALUES ($1, $2)",
+                &[&(100 + number), &row],
+            )
             .await
             .is_ok()
         {

@@ -50,7 +50,7 @@ async fn two_of_three() -> (TestCluster, usize) {
     writer::prepare(&cluster).await;
     cluster.nodes[primary]
         .postgres
-        .sql("INSERT INTO judge SELECT 9, n FROM generate_series(1, 400000) AS n")
+        .sql("INSERT INTO writer_rows SELECT 9, n FROM generate_series(1, 400000) AS n")
         .await
         .unwrap();
     // A standby that lags by more than `maximum_lag_on_failover` is not promoted.
@@ -71,7 +71,7 @@ async fn a_node_killed_during_its_base_backup_starts_over() {
     cluster.await_streaming(2, RETURN_S).await;
     let rows = cluster.nodes[2]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = 9")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = 9")
         .await
         .unwrap();
     assert_eq!(rows, "400000");
@@ -97,7 +97,7 @@ async fn a_base_backup_orphaned_by_a_killed_daemon_does_not_disturb_the_next_one
     cluster.await_streaming(2, RETURN_S).await;
     let rows = cluster.nodes[2]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = 9")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = 9")
         .await
         .unwrap();
     assert_eq!(rows, "400000");
@@ -135,7 +135,7 @@ async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
     }
     cluster.nodes[old]
         .postgres
-        .sql("INSERT INTO judge SELECT -1, n FROM generate_series(1, 400000) AS n")
+        .sql("INSERT INTO writer_rows SELECT -1, n FROM generate_series(1, 400000) AS n")
         .await
         .unwrap();
     cluster.nodes[old].kill_all();
@@ -147,7 +147,7 @@ async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
     cluster.await_streaming(old, RETURN_S).await;
     let diverged_rows = cluster.nodes[old]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = -1")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = -1")
         .await
         .unwrap();
     assert_eq!(diverged_rows, "0", "rows of the dead timeline are still there");

@@ -278,7 +278,7 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     let survivor = (primary + 1) % 3;
     cluster.nodes[primary]
         .postgres
-        .sql("INSERT INTO judge SELECT 9, n FROM generate_series(1, 1000) AS n")
+        .sql("INSERT INTO writer_rows SELECT 9, n FROM generate_series(1, 1000) AS n")
         .await
         .unwrap();
     cluster.await_streaming(survivor, RETURN_S).await;
@@ -335,13 +335,13 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
         .until("writes on the survivor", 30, async || {
             let row = cluster.nodes[survivor]
                 .postgres
-                .sql("INSERT INTO judge VALUES (8, 1)");
+                .sql("INSERT INTO writer_rows VALUES (8, 1)");
             row.await.is_ok()
         })
         .await;
     let rows = cluster.nodes[survivor]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = 9")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = 9")
         .await;
     assert_eq!(rows.as_deref(), Ok("1000"));
     for node in cluster.others(survivor) {

@@ -336,6 +336,8 @@ async fn no_client_inherits_the_session_of_another() {
     let mut leftovers = vec![
         "CREATE TEMPORARY TABLE kept (); SET statement_timeout = 200",
         "SELECT setseed(0.5)",
+        "SET seed = 0.5",
+        "SELECT set_config('seed', '0.5', true)",
         "SELECT dblink_get_connections()",
     ];
     if has_perl {

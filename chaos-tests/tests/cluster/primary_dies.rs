@@ -197,7 +197,7 @@ async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal
         cluster.await_streaming(node, 20).await;
         cluster.nodes[node].postgres.cut_stream().await;
     }
-    let row = "INSERT INTO judge VALUES (-1, 1)";
+    let row = "INSERT INTO writer_rows VALUES (-1, 1)";
     cluster.nodes[old].postgres.sql(row).await.unwrap();
     for _ in 0..2 {
         let before = cluster.nodes[old].postgres.postmaster_pid().unwrap();
@@ -214,7 +214,7 @@ async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     let kept = cluster.nodes[new]
         .postgres
-        .sql("SELECT count(*) FROM judge")
+        .sql("SELECT count(*) FROM writer_rows")
         .await
         .unwrap();
     assert_eq!(

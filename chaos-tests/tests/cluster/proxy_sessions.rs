@@ -380,7 +380,7 @@ async fn driver(nodes: Vec<Config>, at: usize, results: Arc<DriverResults>) {
         tokio::spawn(connection);
         while !results.stop.load(Ordering::SeqCst) && !client.is_closed() {
             let seq = results.next.fetch_add(1, Ordering::SeqCst);
-            let text = format!("INSERT INTO judge VALUES ({}, {seq})", results.writer);
+            let text = format!("INSERT INTO writer_rows VALUES ({}, {seq})", results.writer);
             let mut answer = std::pin::pin!(client.batch_execute(&text));
             let in_time = tokio::time::timeout(TIMEOUT, &mut answer).await;
             let answer = match in_time {
@@ -507,7 +507,7 @@ async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
 /// Rows that were acknowledged to these drivers and are lost.
 async fn lost(primary: &Node, results: &DriverResults) -> Vec<i64> {
     let rows = format!(
-        "SELECT string_agg(seq::text, ' ') FROM judge WHERE writer = {}",
+        "SELECT string_agg(seq::text, ' ') FROM writer_rows WHERE writer = {}",
         results.writer
     );
     let text = primary.postgres.sql(&rows).await.unwrap();

@@ -22,7 +22,7 @@ async fn diverge(cluster: &mut TestCluster) -> (usize, usize) {
     }
     cluster.nodes[old]
         .postgres
-        .sql("INSERT INTO judge SELECT -1, n FROM generate_series(1, 100) AS n")
+        .sql("INSERT INTO writer_rows SELECT -1, n FROM generate_series(1, 100) AS n")
         .await
         .unwrap();
     cluster.nodes[old].kill_all();
@@ -39,7 +39,7 @@ async fn diverge(cluster: &mut TestCluster) -> (usize, usize) {
 async fn diverged_rows(cluster: &TestCluster, node: usize) -> String {
     cluster.nodes[node]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = -1")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = -1")
         .await
         .unwrap()
 }
@@ -238,7 +238,7 @@ async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
     plain::promote(&data_dir);
     let socket = cluster.nodes[old].dir.join("socket").display().to_string();
     let port = matriarch_chaos::addresses::POSTGRES_PORT.to_string();
-    let insert = "INSERT INTO judge SELECT -2, n FROM generate_series(1, 100) AS n";
+    let insert = "INSERT INTO writer_rows SELECT -2, n FROM generate_series(1, 100) AS n";
     // The Debian package keeps psql with the server's programs.
     plain::run(
         "psql",
@@ -252,7 +252,7 @@ async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
     cluster.await_streaming(old, RETURN_S).await;
     let foreign = cluster.nodes[old]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer < 0")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer < 0")
         .await
         .unwrap();
     assert_eq!(foreign, "0", "rows of an unknown timeline remain");

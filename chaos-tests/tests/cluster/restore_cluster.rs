@@ -834,7 +834,7 @@ async fn random_moments_have_exactly_the_rows_committed_by_then() {
             &["restore", "--to", &time.to_string(), "--side-copy"],
         )
         .await;
-        let rows = query_copy(&output, "SELECT seq FROM judge").await;
+        let rows = query_copy(&output, "SELECT seq FROM writer_rows").await;
         let rows: BTreeSet<i64> = rows.lines().map(|line| line.parse().unwrap()).collect();
         let end = |write: &Write| {
             if write.sent < cutover && given_up.end > 0 {

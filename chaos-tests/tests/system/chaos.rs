@@ -392,7 +392,7 @@ async fn sql(server: &Server, database: &str, statement: &str) -> String {
 async fn a_blocked_client_is_reported(production: &Production) {
     let primary = &production.members[production.primary().await.unwrap()];
     let block = "CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'; \
-                 CREATE TRIGGER block BEFORE INSERT ON judge EXECUTE FUNCTION block()";
+                 CREATE TRIGGER block BEFORE INSERT ON writer_rows EXECUTE FUNCTION block()";
     sql(primary, "billing", block).await;
     let application = Application::start(production);
     // Two of the application's clients use this database.
@@ -436,7 +436,8 @@ async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Product
                    CREATE OR REPLACE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT -$1'";
     sql(primary, "billing", corrupt).await;
 
-    let insert = "INSERT INTO judge VALUES (-2, 1) RETURNING pg_walfile_name(pg_current_wal_insert_lsn())";
+    let insert =
+        "INSERT INTO writer_rows VALUES (-2, 1) RETURNING pg_walfile_name(pg_current_wal_insert_lsn())";
     let segment = sql(primary, "orders", insert).await;
     sql(primary, "postgres", "SELECT pg_switch_wal()").await;
     let is_archived = format!("last_archived_wal >= '{segment}' FROM pg_stat_archiver");

@@ -22,7 +22,11 @@ async fn unmanaged_pair() -> TestCluster {
     writer::prepare_on(&cluster.nodes[0]).await.unwrap();
     cluster
         .until("the table on the standby", 20, async || {
-            standby.postgres.sql("SELECT count(*) FROM judge").await.is_ok()
+            standby
+                .postgres
+                .sql("SELECT count(*) FROM writer_rows")
+                .await
+                .is_ok()
         })
         .await;
     cluster
@@ -62,8 +66,11 @@ async fn promoting_a_standby_while_the_primary_runs_is_detected_as_split_brain()
         .await;
     let writes = PinnedWriter::stop_all(pinned).await;
     let verdict = oracle::verify(&cluster, 1, &writes).await;
-    assert!(!verdict.overlaps.is_empty(), "the judge saw nothing: {verdict:?}");
-    assert!(!verdict.lost.is_empty(), "the judge missed the lost rows");
+    assert!(
+        !verdict.overlaps.is_empty(),
+        "the oracle saw nothing: {verdict:?}"
+    );
+    assert!(!verdict.lost.is_empty(), "the oracle missed the lost rows");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,7 +80,7 @@ async fn missing_and_duplicate_rows_are_detected() {
     client.await_writes(&cluster, 50, 20).await;
     let writes = client.stop().await;
     oracle::verify(&cluster, 0, &writes).await.assert_nothing_lost();
-    let corrupt = "DELETE FROM judge WHERE seq = 10; INSERT INTO judge VALUES (0, 20)";
+    let corrupt = "DELETE FROM writer_rows WHERE seq = 10; INSERT INTO writer_rows VALUES (0, 20)";
     cluster.nodes[0].postgres.sql(corrupt).await.unwrap();
     let verdict = oracle::verify(&cluster, 0, &writes).await;
     assert_eq!((verdict.lost.len(), verdict.holes.len()), (1, 1));
@@ -86,7 +93,7 @@ async fn injected_faults_affect_their_targets() {
     let receiver = cluster.nodes[1].postgres.freeze_receiver();
     cluster.nodes[0]
         .postgres
-        .sql("INSERT INTO judge SELECT 7, n FROM generate_series(1, 100) AS n")
+        .sql("INSERT INTO writer_rows SELECT 7, n FROM generate_series(1, 100) AS n")
         .await
         .unwrap();
     let postmaster = cluster.nodes[0].postgres.postmaster_pid().unwrap();
@@ -103,7 +110,7 @@ async fn injected_faults_affect_their_targets() {
         .await;
     let arrived = cluster.nodes[1]
         .postgres
-        .sql("SELECT count(*) FROM judge WHERE writer = 7")
+        .sql("SELECT count(*) FROM writer_rows WHERE writer = 7")
         .await
         .unwrap();
     assert_eq!(

@@ -40,13 +40,13 @@ impl Bootstrap {
                 "cannot bootstrap cluster {name}: it is already initialized with system identifier {id}"
             ));
         }
-        let standing = explained.standing.unwrap_or_default();
-        let reason = match standing.reason.as_str() {
+        let leader_status = explained.leader_status.unwrap_or_default();
+        let reason = match leader_status.reason.as_str() {
             "" => "the nodes are still discovering each other. Hint: retry in a few seconds",
             reason => reason,
         };
         console.say(&format!("Cluster {name}: {reason}"))?;
-        let creates_group = standing.is_without_group();
+        let creates_group = leader_status.is_without_group();
         if self.without.is_empty() && !creates_group {
             return Ok(CommandStatus::Refused);
         }

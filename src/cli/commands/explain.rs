@@ -184,10 +184,10 @@ impl Explanation<'_> {
         if let Some(why) = self.here.stale_reason.as_deref() {
             return self.style.warning(&format!("none: {why}"));
         }
-        match self.here.standing.as_ref() {
-            Some(standing) => {
-                let rule = format!("{}: {}", standing.rule, standing.reason);
-                let is_own = standing.is_without_group();
+        match self.here.leader_status.as_ref() {
+            Some(leader_status) => {
+                let rule = format!("{}: {}", leader_status.rule, leader_status.reason);
+                let is_own = leader_status.is_without_group();
                 match self.here.leader_contact_ms {
                     contact_age if contact_age > OLD_MS && !is_own => {
                         let old = format!("{rule} (as of {} ago)", seconds(contact_age));

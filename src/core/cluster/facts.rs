@@ -120,7 +120,7 @@ pub struct Facts {
     /// Standby: `latest_end_lsn` of the WAL receiver, the primary's last reported position.
     pub latest_end: Option<Lsn>,
     /// The leader's last verdict, and why each member may not be promoted.
-    pub standing: Option<LeaderStatus>,
+    pub leader_status: Option<LeaderStatus>,
     /// Wall-clock time of the leader's last answer, seconds since 1970.
     pub last_seen_s: u64,
     /// The same on this node's clock.

@@ -243,7 +243,7 @@ pub struct PostgresReport {
     /// Standby: it cannot follow the primary, and is cloned when no other standby is.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stranded: bool,
-    /// Standby: it has had neither a stream nor a majority for `standby_isolation_timeout`.
+    /// Standby: for `standby_isolation_timeout`, it has had neither a stream nor a majority, or none of the primary's new WAL.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_isolated: bool,
     /// Standby: it accepts no connections, or was stopped for that reason, but its data is consistent. `received` is read from its disk.
@@ -472,6 +472,9 @@ pub struct Report {
     /// Primary: the identity of each of these, which changes when the slot is created again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slot_identities: BTreeMap<String, u32>,
+    /// Primary: up to where the consumer of each of these may have received changes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slot_positions: BTreeMap<String, Lsn>,
     /// Primary: the physical slots that clients have created; `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub physical_slots: Option<Vec<String>>,
@@ -700,7 +703,8 @@ pub struct ReportResponse {
     /// Peer address of another live node with the same name.
     pub duplicate_of: Option<String>,
     /// The leader's newest verdict.
-    pub standing: LeaderStatus,
+    #[serde(rename = "standing")]
+    pub leader_status: LeaderStatus,
     /// The newest report of each member, as the leader has it.
     pub digest: Vec<AgedReport>,
     /// For this many milliseconds from `sent_at`, only the primary of this epoch can write.

@@ -62,9 +62,9 @@ macro_rules! settings_table {
                 requests. Seconds."]
             primary_hang_cooldown_ms: u64 = reader.duration_ms(key);
 
-            ["standby_isolation_timeout", Seconds, Default("10"), "How long a standby that neither streams nor reaches a majority of the \
-                voters still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves \
-                data of any age."]
+            ["standby_isolation_timeout", Seconds, Default("10"), "How long a standby that gets none of the primary's new WAL, \
+                or neither streams nor reaches a majority of the voters, still takes new readers from the proxy and the health probes. \
+                Seconds; 0 means without a limit, so that it serves data of any age."]
             standby_isolation_timeout_ms: u64 = reader.duration_ms(key);
 
             ["maximum_ttl", Seconds, Default("20"), "Upper limit to which ttl is raised automatically while members respond slowly \

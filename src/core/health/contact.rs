@@ -5,16 +5,16 @@ use crate::cluster::{Code, Condition, Facts, KnownRule, Moment};
 pub(super) fn check(facts: &Facts, now: Moment, found: &mut Vec<Condition>) {
     found.push(lost_contact(facts, now).unwrap_or_else(|| no_contact(facts)));
     // The only verdicts that a node reaches by itself.
-    let own = facts.standing.iter().filter(|standing| {
+    let own = facts.leader_status.iter().filter(|leader_status| {
         matches!(
-            standing.known_rule(),
+            leader_status.known_rule(),
             Some(KnownRule::NoGroup | KnownRule::GroupConflict)
         )
     });
-    found.extend(own.map(|standing| {
+    found.extend(own.map(|leader_status| {
         Condition::new(
             Code::NoPrimary,
-            format!("no node is primary: {}", standing.reason),
+            format!("no node is primary: {}", leader_status.reason),
         )
     }));
 }

@@ -146,7 +146,11 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
         "no node accepts writes"
     };
     let is_blocked = facts.state.sync.current().is_some_and(Quorum::is_blocked);
-    let why = match (evidence.leader(), facts.state.primacy.holder(), &facts.standing) {
+    let why = match (
+        evidence.leader(),
+        facts.state.primacy.holder(),
+        &facts.leader_status,
+    ) {
         (Some(leader), ..) if running(leader).is_some() && is_blocked => format!(
             "{} is waiting for its synchronous standbys, because synchronous_mode_strict is on. Hint: {WITHOUT_STANDBY}",
             leader.member()
@@ -154,7 +158,7 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
         (Some(leader), ..) if running(leader).is_some() && !facts.state.sync.is_settled() => {
             format!("{} is waiting for its synchronous standbys", leader.member())
         }
-        (Some(leader), _, Some(standing)) if standing.known_rule() == Some(KnownRule::Healthy) => {
+        (Some(leader), _, Some(leader_status)) if leader_status.known_rule() == Some(KnownRule::Healthy) => {
             let state = leader
                 .postgres
                 .as_ref()
@@ -165,7 +169,7 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
                 leader.member()
             )
         }
-        (.., Some(standing)) => standing.reason.clone(),
+        (.., Some(leader_status)) => leader_status.reason.clone(),
         (.., None) => "the Raft leader has not evaluated the cluster state yet".to_owned(),
     };
     format!("{what}: {why}")

@@ -63,7 +63,7 @@ struct Inner {
     overruled: Option<Epoch>,
     /// See [`crate::cluster::Command::had_weak_commits`]. The reports of a primary that has crashed no longer show it.
     had_weak_commits: bool,
-    standing: LeaderStatus,
+    leader_status: LeaderStatus,
 }
 
 /// Proposes nothing, whether for a rule or for a procedure, that a member's version cannot apply.
@@ -436,8 +436,8 @@ impl MemberReports {
     }
 
     /// The newest verdict, for `matriarch explain` and the API.
-    pub fn standing(&self) -> LeaderStatus {
-        self.lock().standing.clone()
+    pub fn leader_status(&self) -> LeaderStatus {
+        self.lock().leader_status.clone()
     }
 
     /// Grants a lease if this node leads, the epoch is the agreed one and no verdict has ended it. Call it only after
@@ -582,7 +582,7 @@ impl MemberReports {
         let calm = kind == RuleKind::Healthy
             && !is_pausing
             && inner.reports.values().all(|received| left(received) > CALM_MS);
-        let standing = LeaderStatus {
+        let leader_status = LeaderStatus {
             rule: rule.to_owned(),
             reason,
             candidates,
@@ -594,7 +594,7 @@ impl MemberReports {
         {
             inner.withheld = Some(state.epoch);
         }
-        inner.standing = standing;
+        inner.leader_status = leader_status;
         inner.overruled = overruled;
         inner.stopped = stopped;
         if is_late {

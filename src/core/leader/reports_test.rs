@@ -562,9 +562,9 @@ fn a_new_leader_initially_assumes_that_all_standbys_are_streaming() {
 fn the_status_names_the_rule_and_why_each_member_is_ineligible() {
     let leader = TestLeader::open();
     leader.evaluate();
-    let standing = leader.reports.standing();
-    assert_eq!(standing.rule, "primary-running");
-    let reasons: Vec<_> = standing
+    let leader_status = leader.reports.leader_status();
+    assert_eq!(leader_status.rule, "primary-running");
+    let reasons: Vec<_> = leader_status
         .candidates
         .iter()
         .map(|(_, why)| why.as_deref())

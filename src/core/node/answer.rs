@@ -11,7 +11,7 @@ pub struct LeaderAnswer {
     /// Wall time of its arrival, seconds since 1970.
     pub at_s: u64,
     /// The leader's newest verdict.
-    pub standing: Option<LeaderStatus>,
+    pub leader_status: Option<LeaderStatus>,
     /// The revision that the leader had applied.
     pub revision: Revision,
     /// The newest report of every member.

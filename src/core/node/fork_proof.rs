@@ -1,12 +1,14 @@
 //! Whether the consumer of a logical slot can have passed the position at which a promotion forks. Such a consumer would skip the new
 //! primary's changes up to its own position, so a promotion keeps a copy only with proof that it cannot have.
 
-use crate::cluster::{Epoch, EpochClaim, Event, MemberName, Report, Role, State, Timeline, slot_name};
+use crate::cluster::{
+    Epoch, EpochClaim, Event, Lsn, MemberName, Report, Role, State, Timeline, WalEnd, slot_name,
+};
 use crate::postgres::SlotNote;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is known about a promotion.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForkProof {
     /// The timeline that it leaves.
     pub timeline: Timeline,
@@ -14,6 +16,39 @@ pub struct ForkProof {
     pub has_all_wal: bool,
     /// Every election since that timeline began has met the recorded quorums.
     pub is_lossless: bool,
+    /// The slots whose consumers were seen beyond the elected member's WAL, whatever their notes say.
+    pub passed: BTreeSet<String>,
+}
+
+/// How far the consumers of the primary's slots have come. A note is only as new as the last connection to the primary's PostgreSQL, and
+/// a consumer can be released after that; its reports may still arrive.
+#[derive(Debug, Default)]
+pub(super) struct Consumers(BTreeMap<String, WalEnd>);
+
+impl Consumers {
+    /// Records a report of the primary. One without slots may be that of a stopped server, and changes nothing.
+    pub(super) fn update(&mut self, report: &Report) {
+        let timeline = report.postgres.as_ref().and_then(|postgres| postgres.timeline);
+        let (Some(timeline), false) = (timeline, report.slot_positions.is_empty()) else {
+            return;
+        };
+        self.0.retain(|name, _| report.slot_positions.contains_key(name));
+        for (name, &lsn) in &report.slot_positions {
+            // A consumer that reconnects is shown at an earlier position.
+            let seen = WalEnd { timeline, lsn };
+            let furthest = self.0.entry(name.clone()).or_insert(seen);
+            *furthest = seen.max(*furthest);
+        }
+    }
+
+    /// The slots whose consumers have passed this position of this timeline.
+    pub(super) fn beyond(&self, timeline: Timeline, end: Lsn) -> BTreeSet<String> {
+        let passed = self
+            .0
+            .iter()
+            .filter(|(_, at)| at.timeline == timeline && at.lsn > end);
+        passed.map(|(name, _)| name.clone()).collect()
+    }
 }
 
 impl ForkProof {
@@ -24,15 +59,17 @@ impl ForkProof {
             timeline,
             has_all_wal: has_all_wal(state, me, reports),
             is_lossless: state.lossless_since.is_some_and(|since| since <= timeline),
+            passed: BTreeSet::new(),
         }
     }
 
-    /// Why a copy with this note cannot be kept; `None` if it can.
-    pub fn objection(&self, note: Option<SlotNote>) -> Option<&'static str> {
+    /// Why a copy with this name and note cannot be kept; `None` if it can.
+    pub fn objection(&self, name: &str, note: Option<SlotNote>) -> Option<&'static str> {
         let Some(note) = note.filter(|note| note.is_current(self.timeline)) else {
             return Some("the former primary is not known to have had it");
         };
-        if self.has_all_wal || self.is_lossless && note.is_held() {
+        let was_held = self.is_lossless && note.is_held() && !self.passed.contains(name);
+        if self.has_all_wal || was_held {
             return None;
         }
         Some("its consumer may have received changes that this server lacks")
@@ -210,13 +247,47 @@ mod tests {
                 timeline: Timeline(2),
                 has_all_wal,
                 is_lossless,
+                passed: BTreeSet::new(),
             };
-            proof.objection(SlotNote::parse(note)).is_none()
+            proof.objection("s", SlotNote::parse(note)).is_none()
         };
         assert!(keeps("2 free", true, false) && keeps("2 held", false, true));
         assert!(!keeps("2 free", false, true) && !keeps("2 held", false, false));
         for note in ["1 held", "lost", ""] {
             assert!(!keeps(note, true, true), "{note}");
         }
+    }
+
+    #[test]
+    fn a_consumer_that_was_seen_beyond_the_fork_was_not_held() {
+        let mut consumers = Consumers::default();
+        let postgres = PostgresReport {
+            timeline: Some(Timeline(2)),
+            ..PostgresReport::default()
+        };
+        let mut report = report("a", 1, postgres);
+        // The consumer of `released` reconnects, and then the server stops.
+        for positions in [
+            &[("held", 90), ("released", 150)][..],
+            &[("held", 100), ("released", 50)],
+            &[],
+        ] {
+            report.slot_positions = positions
+                .iter()
+                .map(|(name, lsn)| (name.to_string(), Lsn(*lsn)))
+                .collect();
+            consumers.update(&report);
+        }
+        let keeps = |name, timeline| {
+            let proof = ForkProof {
+                timeline,
+                has_all_wal: false,
+                is_lossless: true,
+                passed: consumers.beyond(timeline, Lsn(100)),
+            };
+            proof.objection(name, SlotNote::parse("3 held")).is_none()
+        };
+        assert!(keeps("held", Timeline(2)) && !keeps("released", Timeline(2)));
+        assert!(keeps("released", Timeline(3)));
     }
 }

@@ -304,7 +304,7 @@ impl Core {
                     timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
                     min_lsn: observed.state.min_wal.map(|min| min.lsn),
                     slots: self.slots.needed(observed, true).keep,
-                    copies: Box::new(super::slots::at_promotion(observed, self.ledger())),
+                    copies: Box::new(self.slots.at_promotion(observed, self.ledger())),
                     standby: match (is_unopened, self.postmaster.is_armed()) {
                         (true, _) => Standby::Stopped,
                         (false, true) => Standby::Armed,

@@ -399,7 +399,10 @@ impl LeaderAnswer {
     /// Whether the leader has recently reported that a member other than `me` may be promoted.
     pub fn has_successor(&self, me: &MemberName, now: Moment) -> bool {
         let is_recent = now.since(self.at) < OPINION_MS;
-        let candidates = self.standing.iter().flat_map(|standing| &standing.candidates);
+        let candidates = self
+            .leader_status
+            .iter()
+            .flat_map(|leader_status| &leader_status.candidates);
         let mut others = candidates.filter(|(name, why_not)| why_not.is_none() && name != me);
         is_recent && others.next().is_some()
     }

@@ -113,6 +113,7 @@ impl Core {
             lacking_slots: self.slots.lacking(observed).into_iter().collect(),
             logical_slots: super::slots::definitions(observed),
             slot_identities: super::slots::identities(observed),
+            slot_positions: super::slots::consumer_positions(observed),
             physical_slots: super::slots::physical_slots(observed),
             has_exposed_slots: self.slots.has_exposed(observed),
             awaits_slot_restart: self.slots.awaits_restart(),

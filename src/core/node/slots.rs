@@ -2,7 +2,7 @@
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
 use super::failsafe::FailsafePromise;
-use super::fork_proof::{ForkProof, sufficient_slots};
+use super::fork_proof::{Consumers, ForkProof, sufficient_slots};
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use super::slot_copies::SlotOwners;
@@ -42,6 +42,7 @@ const REPORTED: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct SlotKeeper {
     last_heard: LastHeard,
+    consumers: Consumers,
     /// The last maintenance requested.
     known: Option<SlotWork>,
     /// The members whose slots it was to keep, whether or not it has succeeded.
@@ -183,6 +184,9 @@ impl SlotKeeper {
             .map(|aged| (aged.report.member(), aged.age_ms));
         self.last_heard
             .look(&observed.state, ages, observed.answer.at, observed.now);
+        if let Some(report) = primary_report(observed) {
+            self.consumers.update(report);
+        }
         if self.postmaster != observed.guard.postmaster {
             self.postmaster = observed.guard.postmaster;
             let old = std::mem::take(&mut self.logical);
@@ -200,6 +204,22 @@ impl SlotKeeper {
         self.awaits_restart = is_needed && is_allowed && may_copy && observed.now.since(at) >= pause_ms;
         let is_spare = self.awaits_restart && self.is_spare(observed);
         self.spare_since = is_spare.then(|| self.spare_since.unwrap_or(observed.now));
+    }
+
+    /// What decides which copies of logical slots the promotion of this node keeps.
+    pub(super) fn at_promotion(
+        &self,
+        observed: &Observation,
+        ledger: &LedgerRecord,
+    ) -> (SlotOwners, ForkProof) {
+        let reports: Vec<&Report> = observed.answer.digest.iter().map(|aged| &aged.report).collect();
+        let mut proof = ForkProof::of(&observed.state, &observed.config.name, &reports);
+        let own = observed
+            .probe()
+            .and_then(|probe| probe.received.max(probe.replayed));
+        let end = own.max(observed.state.min_wal.map(|min| min.lsn));
+        proof.passed = self.consumers.beyond(proof.timeline, end.unwrap_or_default());
+        (owners(observed, primary_until(observed, ledger)), proof)
     }
 
     /// Whether it needs a restart for logical slots now.
@@ -373,12 +393,13 @@ impl SlotKeeper {
                 && known.permanent == work.permanent
                 && known.dismissed == work.dismissed
                 && known.reported == work.reported
-                && (work.reported.is_empty() || known.quorums == work.quorums && known.owners == work.owners)
+                && (work.reported.is_empty()
+                    || (known.quorums == work.quorums && known.owners == work.owners))
                 && known.may_synchronize == work.may_synchronize
                 && work.awaited.is_subset(&known.awaited)
         };
         let is_restless = is_restless || !work.awaited.is_empty();
-        !self.known.as_ref().is_some_and(same) || is_restless && observed.now >= self.next
+        !self.known.as_ref().is_some_and(same) || (is_restless && observed.now >= self.next)
     }
 
     /// Records that this maintenance begins.
@@ -548,13 +569,6 @@ impl SlotKeeper {
     }
 }
 
-/// What decides which copies of logical slots the promotion of this node keeps.
-pub(super) fn at_promotion(observed: &Observation, ledger: &LedgerRecord) -> (SlotOwners, ForkProof) {
-    let reports: Vec<&Report> = observed.answer.digest.iter().map(|aged| &aged.report).collect();
-    let proof = ForkProof::of(&observed.state, &observed.config.name, &reports);
-    (owners(observed, primary_until(observed, ledger)), proof)
-}
-
 fn common_work(
     observed: &Observation,
     ledger: &LedgerRecord,
@@ -670,6 +684,11 @@ pub(super) fn identities(observed: &Observation) -> BTreeMap<String, u32> {
     durable(observed, ProbedSlot::identity)
 }
 
+/// Up to where the consumer of each of these may have received changes.
+pub(super) fn consumer_positions(observed: &Observation) -> BTreeMap<String, Lsn> {
+    durable(observed, |slot| slot.sent.unwrap_or_default())
+}
+
 fn durable<T>(observed: &Observation, value: impl Fn(&ProbedSlot) -> T) -> BTreeMap<String, T> {
     let primary = observed.probe().filter(|probe| !probe.in_recovery);
     let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
@@ -709,17 +728,17 @@ fn primary_until(observed: &Observation, ledger: &LedgerRecord) -> Option<Lsn> {
         .timelines
         .iter()
         .filter(|promotion| promotion.epoch > ledger.used);
-    (ledger.used > Epoch(0))
-        .then(|| later.next())
-        .flatten()
-        .map(|next| next.switch)
+    if ledger.used == Epoch(0) {
+        return None;
+    }
+    later.next().map(|next| next.switch)
 }
 
 /// The permanent slots that belong on this server: on a standby only where it may be promoted, and not the one that it uses itself.
 fn permanent(observed: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let me = &observed.config.name;
     // No consumer uses the slots of a standby cluster, and nothing would ever advance them.
-    if observed.state.primacy.is_standby() || !is_primary && !may_lead(observed) {
+    if observed.state.primacy.is_standby() || (!is_primary && !may_lead(observed)) {
         return BTreeMap::new();
     }
     let own = slot_name(me.as_str());

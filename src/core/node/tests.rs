@@ -224,6 +224,12 @@ impl Fixture {
             (Some(_), None) => text.push_str("withdraws the pause request\n"),
             _ => {}
         }
+        let is_isolated = |report: &Report| report.postgres.as_ref().is_some_and(|it| it.is_isolated);
+        match (is_isolated(&before), is_isolated(self.core.publisher.report())) {
+            (false, true) => text.push_str("sheds readers\n"),
+            (true, false) => text.push_str("takes readers\n"),
+            _ => {}
+        }
         if self.core.publisher.report().is_stopping && !before.is_stopping {
             text.push_str("announces its stop\n");
         }
@@ -449,7 +455,7 @@ impl Fixture {
             }
             "successor" => {
                 let others = words.iter().map(|(name, _)| (name.as_str().into(), None));
-                self.observed.answer.standing = Some(crate::cluster::LeaderStatus {
+                self.observed.answer.leader_status = Some(crate::cluster::LeaderStatus {
                     candidates: others.collect(),
                     ..crate::cluster::LeaderStatus::default()
                 });

@@ -109,6 +109,8 @@ pub struct ProbedSlot {
     pub is_durable: bool,
     /// Its database, plugin and `two_phase`, for comparison only.
     pub definition: String,
+    /// Primary: up to where its consumer may have received changes.
+    pub sent: Option<Lsn>,
     /// The text of its [`SlotNote`](super::SlotNote).
     pub note: Option<String>,
 }

@@ -156,7 +156,7 @@ fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus 
         })
     };
     let waits_for = facts
-        .standing
+        .leader_status
         .as_ref()
         .and_then(|leader| leader.procedures.get(&procedure.since));
     ProcedureStatus {

@@ -353,11 +353,15 @@ async fn set_note(
 pub(super) async fn give_up_unproven(
     ops: &PostgresOps,
     owners: &SlotOwners,
-    proof: ForkProof,
+    mut proof: ForkProof,
 ) -> Result<Vec<String>, Failure> {
     let server = ops.session.slots();
     let ours = server.list().await?;
     let files = SlotFiles(ops.postgres.clone());
+    // pg_failover_slots holds changes back, but not positions.
+    if ours.extension_slots.is_some() {
+        proof.passed.clear();
+    }
     let mut left = Vec::new();
     for (name, slot) in &ours.slots {
         let is_copy = owners.is_copy(
@@ -372,7 +376,7 @@ pub(super) async fn give_up_unproven(
         }
         let is_complete = slot.is_synced || files.is_marked(name);
         let objection = proof
-            .objection(slot.note)
+            .objection(name, slot.note)
             .or((!is_complete).then_some("its copy is incomplete"));
         let Some(why) = objection else {
             continue;

@@ -46,6 +46,7 @@ SELECT s.standby,
       'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
       'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
       'note', encode(pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/matriarch.note', 0, 32, true), 'escape'),
+      'sent', greatest(confirmed_flush_lsn, (SELECT sent_lsn FROM pg_catalog.pg_stat_get_wal_senders() WHERE pid = active_pid)) - '0/0',
       'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
     FROM pg_catalog.pg_get_replication_slots() l WHERE slot_type = 'logical') AS logical_slots,
   ARRAY(SELECT slot_name::text FROM pg_catalog.pg_get_replication_slots()

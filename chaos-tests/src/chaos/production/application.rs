@@ -23,7 +23,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 /// The application's role.
 pub const USER: &str = "app";
 /// The table in each of the application's databases.
-pub const TABLE: &str = "CREATE TABLE judge (writer int, seq bigint, PRIMARY KEY (writer, seq))";
+pub const TABLE: &str = "CREATE TABLE writer_rows (writer int, seq bigint, PRIMARY KEY (writer, seq))";
 /// The proxy's port for writers.
 pub const PROXY_PORT: u16 = 5_000;
 /// After this time a client opens another connection.
@@ -275,7 +275,7 @@ async fn write_rows(writer: usize, kind: Kind, tls: MakeRustlsConnect, journal: 
             let client = Arc::clone(&client);
             let journal = Arc::clone(&journal);
             let statement = tokio::spawn(async move {
-                let sql = format!("INSERT INTO judge SELECT {writer}, {sent} FROM pg_sleep({sleep_s})");
+                let sql = format!("INSERT INTO writer_rows SELECT {writer}, {sent} FROM pg_sleep({sleep_s})");
                 let is_committed = client.batch_execute(&sql).await.is_ok();
                 let mut journal = journal.lock().unwrap();
                 journal.pending.remove(&row);

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 /// Limit for replaying the archive.
 const REPLAY: Duration = Duration::from_secs(300);
-/// The keys of the rows in the table `judge`, which every database has.
-const ROWS: &str = "SELECT 'row ' || writer || ':' || seq FROM judge";
+/// The keys of the rows in the table `writer_rows`, which every database has.
+const ROWS: &str = "SELECT 'row ' || writer || ':' || seq FROM writer_rows";
 /// The keys of the checker's other writes, in the database `postgres`.
 const OTHER_WRITES: &str =
     "SELECT 'transfer ' || id FROM ledger UNION ALL SELECT 'element ' || unnest(v) FROM lists";
@@ -81,7 +81,7 @@ impl Acknowledged {
         all
     }
 
-    /// Adds a row of the table `judge`.
+    /// Adds a row of the table `writer_rows`.
     pub fn add_row(
         &mut self,
         database: &'static str,
@@ -125,7 +125,7 @@ pub async fn run(
     primary
         .query(
             subscriber::DATABASE,
-            &format!("INSERT INTO judge VALUES (-1, {marker})"),
+            &format!("INSERT INTO writer_rows VALUES (-1, {marker})"),
         )
         .await?;
     expected.add_row(subscriber::DATABASE, -1, marker);
@@ -139,7 +139,7 @@ pub async fn run(
     let copies = (production.members.iter().map(|server| (Part::Members, server)))
         .chain(standby_site.map(|server| (Part::StandbySite, server)))
         .chain([(Part::Subscriber, &production.subscriber.server)]);
-    let has_marker = format!("EXISTS (SELECT FROM judge WHERE writer = -1 AND seq = {marker})");
+    let has_marker = format!("EXISTS (SELECT FROM writer_rows WHERE writer = -1 AND seq = {marker})");
     let mut findings = Vec::new();
     for (part, server) in copies {
         let left = timeout.saturating_sub(Duration::from_nanos(boot_ns() - marker));

@@ -46,7 +46,7 @@ use subscriber::Subscriber;
 
 /// The virtual IP.
 pub const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
-/// The application's databases. Each has the table `judge`; the first one is published to the subscriber.
+/// The application's databases. Each has the table `writer_rows`; the first one is published to the subscriber.
 pub const DATABASES: [&str; 2] = ["orders", "billing"];
 /// Starts a daemon with the user and the capabilities of `configs/matriarch.service`.
 pub const AS_SERVICE: [&str; 6] = [
@@ -120,7 +120,7 @@ impl Production {
                 .query("postgres", &format!("CREATE DATABASE {database}"))
                 .await?;
             let schema = format!(
-                "CREATE EXTENSION amcheck; {}; GRANT SELECT, INSERT ON judge TO PUBLIC",
+                "CREATE EXTENSION amcheck; {}; GRANT SELECT, INSERT ON writer_rows TO PUBLIC",
                 application::TABLE
             );
             primary.query(database, &schema).await?;

@@ -144,7 +144,7 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
 /// Sends the writer, number and time of every acknowledged row.
 async fn write(writer: usize, server: Server, rows: mpsc::UnboundedSender<(usize, u64, u64)>) {
     for seq in 0..u64::MAX {
-        let insert = format!("INSERT INTO judge VALUES ({writer}, {seq})");
+        let insert = format!("INSERT INTO writer_rows VALUES ({writer}, {seq})");
         let is_acknowledged = server.query(subscriber::DATABASE, &insert).await.is_ok();
         if !is_acknowledged || rows.send((writer, seq, boot_ns())).is_err() {
             tokio::time::sleep(Duration::from_millis(200)).await;

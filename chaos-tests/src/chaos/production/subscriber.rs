@@ -64,7 +64,7 @@ impl Subscriber {
         self.server.query(DATABASE, &schema).await?;
         let primary = &members[await_primary(members).await?];
         let publish = format!(
-            "CREATE ROLE subscriber LOGIN REPLICATION PASSWORD '{PASSWORD}'; CREATE PUBLICATION cdc FOR TABLE judge"
+            "CREATE ROLE subscriber LOGIN REPLICATION PASSWORD '{PASSWORD}'; CREATE PUBLICATION cdc FOR TABLE writer_rows"
         );
         primary.query(DATABASE, &publish).await?;
         self.subscribe(cluster, primary).await?;
@@ -99,7 +99,7 @@ impl Subscriber {
         if !primary.holds("postgres", &is_lost()).await? {
             return Ok(());
         }
-        let rows = "SELECT writer || ' ' || seq FROM judge WHERE writer >= 0";
+        let rows = "SELECT writer || ' ' || seq FROM writer_rows WHERE writer >= 0";
         let key = |row: &String| {
             let (writer, seq) = row.split_once(' ')?;
             writer.parse().ok().zip(seq.parse().ok())
@@ -110,7 +110,7 @@ impl Subscriber {
             "ALTER SUBSCRIPTION cdc DISABLE",
             "ALTER SUBSCRIPTION cdc SET (slot_name = NONE)",
             "DROP SUBSCRIPTION cdc",
-            "TRUNCATE judge",
+            "TRUNCATE writer_rows",
         ] {
             self.server.query(DATABASE, statement).await?;
         }

@@ -28,6 +28,8 @@ pub(crate) struct Stall {
     adrift_at: Moment,
     unserved_at: Moment,
     fed_at: Moment,
+    /// When it last received or replayed WAL, or lacked none that a serving primary had reported.
+    current_at: Moment,
     /// When it last failed to connect to the primary.
     unlinked_at: Moment,
     /// When it was last known to have a working stream.
@@ -83,8 +85,12 @@ impl Stall {
         if received != self.received || written <= received.max(replayed) {
             self.fed_at = now;
         }
+        // The archive delivers only whole segments.
+        if self.fed_at == now || replayed != self.replayed || observed.follows_archive() {
+            self.current_at = now;
+        }
         let starved_ms = now.since(self.fed_at);
-        let is_overdue = |probe: &Probe| probe.is_streaming() || probe.awaits_wal && starved_ms >= STUCK_MS;
+        let is_overdue = |probe: &Probe| probe.is_streaming() || (probe.awaits_wal && starved_ms >= STUCK_MS);
         self.is_starved =
             starved_ms >= ESTABLISHED_MS && (self.is_starved || probe.is_some_and(|probe| is_overdue(probe)));
         self.received = received;
@@ -124,7 +130,8 @@ impl Stall {
     /// Whether it runs as a standby whose data may be of any age.
     pub(crate) fn is_isolated(&self, observed: &Observation) -> bool {
         let is_standby = observed.probe().is_some_and(|probe| probe.in_recovery);
-        let ms = observed.now.since(self.streamed_at.max(observed.answer.at));
+        let contact_at = self.streamed_at.max(observed.answer.at);
+        let ms = observed.now.since(contact_at.min(self.current_at));
         is_standby && observed.settings.is_isolated_after(ms)
     }
 

@@ -16,6 +16,7 @@ pub struct SiteStatus {
     /// In a standby cluster that streams on the timeline of a primary: the bytes of WAL that it has not received.
     pub lag: Option<u64>,
     /// Why it is not ready for a site switch.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub obstacle: Option<String>,
     /// Its WAL archive has a gap, or may have one. The next primary cluster would not know.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

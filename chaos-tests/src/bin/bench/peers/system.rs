@@ -18,7 +18,7 @@ use tokio_postgres::{Config, NoTls};
 const BALANCER_PORT: u16 = 5000;
 const POLL: Duration = Duration::from_millis(50);
 /// Table of the rows, as the writing client expects it.
-const ROWS: &str = "SELECT writer, seq, count(*)::int FROM judge GROUP BY 1, 2";
+const ROWS: &str = "SELECT writer, seq, count(*)::int FROM writer_rows GROUP BY 1, 2";
 
 /// The product under test.
 enum Kind {
@@ -122,7 +122,7 @@ impl System {
 
     async fn prepare(self) -> Result<Self, Error> {
         let primary = self.await_converged(super::DEADLINE_S).await?;
-        let table = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
+        let table = "CREATE TABLE IF NOT EXISTS writer_rows (writer int NOT NULL, seq bigint NOT NULL)";
         self.run(primary, table).await?;
         Ok(self)
     }
@@ -210,7 +210,7 @@ impl System {
 
     /// Removes the rows of the last trial.
     pub(super) async fn clear(&self, primary: usize) -> Result<(), Error> {
-        self.run(primary, "TRUNCATE judge").await
+        self.run(primary, "TRUNCATE writer_rows").await
     }
 
     /// What the primary has now.
