@@ -342,7 +342,7 @@ bootstrap:
     primary_hang_timeout: 10
     # Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
     primary_hang_cooldown: 10min
-    # How long a standby that neither streams nor reaches a majority of the voters still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves data of any age.
+    # How long a standby that gets none of the primary's new WAL, or neither streams nor reaches a majority of the voters, still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves data of any age.
     standby_isolation_timeout: 10
     # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20

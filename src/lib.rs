@@ -66,7 +66,7 @@
 //! | `core/node` | the state machine of every node | the order of a step (`pass`), `duty_rules`, the `copy` of the data, `self_tests`, scenarios (`testdata`) |
 //! | `core/leader` | the state machine of the Raft leader | leases (`reports`), `switchover`, `membership` |
 //! | `core/procedure` | rolling restarts, site switches, upgrades, backups and restores | the phases (`mod.rs` of each directory), what may `overlap` |
-//! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic |
+//! | `core/health` | the health model | a condition: its row in `cluster::condition`, and its check in the file of its topic or in `node::report` |
 //! | `core/connect` | the connection strings of applications | |
 //! | `core/hba` | the matching of access rules, for PostgreSQL's files and for the proxy | |
 //! | `core/config` | the node file and the dynamic configuration | a setting: one entry in the file of its section, or in `cluster::settings_table` |

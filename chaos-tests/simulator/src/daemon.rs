@@ -224,7 +224,9 @@ fn execute(world: &mut World, n: usize, action: Action) -> Option<core::Event> {
 
 fn begin_operation(world: &mut World, n: usize, operation: Operation) {
     let (low, high) = match &operation {
-        Operation::Inspect { .. } | Operation::Resume { .. } | Operation::SyncStandbySlots(_) => (1, 5),
+        Operation::Inspect { .. } | Operation::ContinuePrimary { .. } | Operation::SyncStandbySlots(_) => {
+            (1, 5)
+        }
         Operation::ReadEnd { .. } => (8, 60),
         Operation::Promise { .. } => (3, 15),
         Operation::MaintainPrimary { .. } => (50, 400),

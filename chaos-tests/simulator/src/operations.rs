@@ -66,7 +66,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             timelines: (_, target),
             ..
         } => promote(world, n, id, *epoch, *target, wanted, stage),
-        Operation::Resume { epoch, timeline } => {
+        Operation::ContinuePrimary { epoch, timeline } => {
             let fork = timeline.and_then(|timeline| world.nodes[n].pg.fork(timeline));
             daemon::finish(world, n, Slot::Main, OperationResult::Promoted(*epoch, fork));
         }

@@ -7,7 +7,7 @@ use matriarch_chaos::applications::{self, Applications};
 use matriarch_chaos::chaos::disk::run;
 use matriarch_chaos::chaos::network::NETWORK;
 use matriarch_chaos::chaos::testbed::{Testbed, Tool, in_testbed, seconds};
-use matriarch_chaos::{Options, generated, retried};
+use matriarch_chaos::{Options, generated};
 use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Client, Config, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -25,8 +26,6 @@ const PROXY_PORT: u16 = 5_000;
 const READ_ONLY_PORT: u16 = 5_001;
 /// Far more than a failover takes, and far less than any timeout of TCP.
 const WAIT_S: u64 = 60;
-/// A handover allows 0.35 s for a login, which a busy machine can exceed.
-const ATTEMPTS: usize = 3;
 
 /// The application's way to the cluster.
 #[derive(Clone)]
@@ -35,16 +34,30 @@ struct Application {
     tls: MakeRustlsConnect,
 }
 
+fn login() -> Config {
+    let mut config = Config::new();
+    config
+        .user("app")
+        .password("app")
+        .dbname("postgres")
+        .keepalives(false);
+    config
+}
+
 impl Application {
     async fn connect(&self, port: u16) -> Result<Client, Error> {
-        let mut config = Config::new();
-        config
+        let (client, connection) = login()
             .host(self.address)
             .port(port)
-            .user("app")
-            .password("app")
-            .dbname("postgres");
-        let (client, connection) = config.keepalives(false).connect(self.tls.clone()).await?;
+            .connect(self.tls.clone())
+            .await?;
+        tokio::spawn(connection);
+        Ok(client)
+    }
+
+    async fn log_in(&self, stream: TcpStream) -> Result<Client, Error> {
+        let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut self.tls.clone(), self.address).unwrap();
+        let (client, connection) = login().connect_raw(stream, tls).await?;
         tokio::spawn(connection);
         Ok(client)
     }
@@ -218,12 +231,21 @@ async fn stop_the_holder(testbed: &mut Testbed, application: &Application) -> Ve
             .filter(|why| !is_told(why))
             .map(|why| format!("{why:?}"))
     };
+    // As on a busy machine, this client is slower than the time that open transactions get.
+    let stream = TcpStream::connect((V4, PROXY_PORT)).await.unwrap();
+    let slow = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let client = application.log_in(stream).await?;
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        client.batch_execute("SELECT").await
+    };
     let operator = async {
         testbed.cluster.nodes[holder].terminate();
         testbed.cluster.nodes[holder].await_exit().await;
         is_over.store(true, SeqCst);
     };
-    let (one, other, worker, ()) = tokio::join!(visitor(), visitor(), worker, operator);
+    let (one, other, worker, slow, ()) = tokio::join!(visitor(), visitor(), worker, slow, operator);
+    let slow = slow.err().map(|why| format!("slow: {why:?}"));
     // Without a handover, the address would be nowhere for the rest of its lease.
     let holders = Vec::from_iter((0..3).filter(|node| has(testbed, *node, V4)));
     assert!(holders.len() == 1 && holders != [holder], "{holders:?}");
@@ -235,7 +257,7 @@ async fn stop_the_holder(testbed: &mut Testbed, application: &Application) -> Ve
     assert_eq!(left, "");
     testbed.cluster.nodes[holder].start();
     testbed.cluster.await_converged(WAIT_S).await;
-    one.into_iter().chain(other).chain(worker).collect()
+    one.into_iter().chain(other).chain(worker).chain(slow).collect()
 }
 
 #[test]
@@ -247,25 +269,19 @@ fn a_holder_that_stops_hands_the_address_over_without_failing_a_connection() {
         async |testbed| {
             let application = start(testbed, V4, "").await;
             for is_primary in [false, true] {
-                for attempt in 1.. {
-                    let holder = application.holder(testbed, |_| true).await;
-                    let primary = testbed.cluster.await_converged(WAIT_S).await;
-                    if (holder == primary) != is_primary {
-                        let next = if is_primary {
-                            holder
-                        } else {
-                            testbed.cluster.others(holder)[0]
-                        };
-                        testbed.cluster.switch_over(primary, next).await;
-                        testbed.cluster.await_converged(WAIT_S).await;
-                    }
-                    let errors = stop_the_holder(testbed, &application).await;
-                    if errors.is_empty() {
-                        break;
-                    }
-                    assert!(attempt < ATTEMPTS, "{errors:?}");
-                    retried!("connections failed in a handover: {errors:?}");
+                let holder = application.holder(testbed, |_| true).await;
+                let primary = testbed.cluster.await_converged(WAIT_S).await;
+                if (holder == primary) != is_primary {
+                    let next = if is_primary {
+                        holder
+                    } else {
+                        testbed.cluster.others(holder)[0]
+                    };
+                    testbed.cluster.switch_over(primary, next).await;
+                    testbed.cluster.await_converged(WAIT_S).await;
                 }
+                let errors = stop_the_holder(testbed, &application).await;
+                assert!(errors.is_empty(), "{errors:?}");
             }
         },
     );

@@ -133,10 +133,22 @@ pub enum Duty {
 impl Duty {
     /// Whether it runs a standby on the data, or replaces the data.
     pub fn uses_data(&self) -> bool {
-        matches!(
-            self,
-            Self::Follow(_) | Self::StandbyWithoutUpstream | Self::Rewind(..) | Self::Clone(..)
-        )
+        match self {
+            Self::Follow(_) | Self::StandbyWithoutUpstream | Self::Rewind(..) | Self::Clone(..) => true,
+            Self::Wait(_)
+            | Self::AwaitLease(_)
+            | Self::BecomePrimary { .. }
+            | Self::Serve(_)
+            | Self::StepDown(_)
+            | Self::Demote(_)
+            | Self::Cutover(_)
+            | Self::Exchange
+            | Self::MoveData(_)
+            | Self::Fence(_)
+            | Self::Withdraw(_)
+            | Self::End(_)
+            | Self::Promise(_) => false,
+        }
     }
 }
 
@@ -174,12 +186,10 @@ pub fn duty(state: &State, local: &Local<'_>, now: Moment) -> Duty {
 /// that was replaced by another is stopped all the same, and an empty directory may be filled. Data that only a copy can
 /// replace is still data: an operator may want it.
 fn is_forbidden_in_pause(decided: &Duty, local: &Local<'_>) -> bool {
-    let down = local.process == Process::Down;
     match decided {
-        Duty::Follow(_) | Duty::StandbyWithoutUpstream => down,
         Duty::Rewind(..) => true,
-        Duty::Clone(..) => !matches!(local.data, Data::Absent),
-        _ => false,
+        Duty::Clone(..) => local.data != Data::Absent,
+        other => other.uses_data() && local.process == Process::Down,
     }
 }
 

@@ -16,8 +16,8 @@ use super::slots::SlotWork;
 use crate::cluster::{DataMove, Epoch, Origin};
 use crate::node::ledger::DataOperation;
 
-/// Interval of checks why a standby's replay is paused, ms; an operator may have paused it.
-const RAISE_EVERY_MS: u64 = 5_000;
+/// Shortest interval between two restarts of a standby that nobody has requested, or checks whether one is needed, ms.
+const REMEDIAL_RESTART_MS: u64 = 5_000;
 /// Shortest interval between two attempts to unblock a standby, ms.
 const UNBLOCK_EVERY_MS: u64 = 100;
 
@@ -50,7 +50,7 @@ impl Core {
         match &operation {
             Operation::Inspect { .. }
             | Operation::ReadEnd { .. }
-            | Operation::Resume { .. }
+            | Operation::ContinuePrimary { .. }
             | Operation::Clear
             | Operation::Target(_)
             | Operation::ArmStandby(_)
@@ -92,12 +92,13 @@ impl Core {
                     self.out
                         .warn("restarting the standby: its binaries were replaced, and it does not stream");
                     self.callbacks.expect_stop(true);
-                    self.retries.postpone(Kind::Raise, now.plus(RAISE_EVERY_MS));
+                    self.retries
+                        .postpone(Kind::RemedialRestart, now.plus(REMEDIAL_RESTART_MS));
                 }
             }
-            Operation::RestartForParameters(_) => {
-                self.retries.postpone(Kind::Raise, now.plus(RAISE_EVERY_MS))
-            }
+            Operation::RestartForParameters(_) => self
+                .retries
+                .postpone(Kind::RemedialRestart, now.plus(REMEDIAL_RESTART_MS)),
             Operation::Unblock { .. } => self.retries.postpone(Kind::Unblock, now.plus(UNBLOCK_EVERY_MS)),
             Operation::MaintainPrimary { work, .. } => {
                 if let Some(work) = work {

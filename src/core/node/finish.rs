@@ -138,9 +138,12 @@ impl Core {
             return self.begin(Operation::Fence(why), observed);
         }
         // Only a promotion, which may have preceded a restart of the daemon, defers the first checkpoint.
-        let is_checkpointed = !matches!(operation, Operation::Promote { .. } | Operation::Resume { .. });
+        let is_checkpointed = !matches!(
+            operation,
+            Operation::Promote { .. } | Operation::ContinuePrimary { .. }
+        );
         self.role.verified(epoch, is_checkpointed);
-        if matches!(operation, Operation::Resume { .. }) {
+        if matches!(operation, Operation::ContinuePrimary { .. }) {
             self.out.record(|ledger| ledger.is_adopted = false);
             self.settings_check.taken_over();
             self.out.info(format!(
@@ -249,7 +252,7 @@ impl Core {
         self.retries.failed(operation, observed.now);
         self.copy.failed(operation, failure, observed.now);
         match operation {
-            Operation::Resume { .. } => self.begin(Operation::Fence(why), observed),
+            Operation::ContinuePrimary { .. } => self.begin(Operation::Fence(why), observed),
             Operation::Prepare { .. } if failure.is_permanent() => {
                 if self.role.planned_stop_mut().is_some_and(|stop| stop.give_up(why)) {
                     self.server.clear_problem();

@@ -29,7 +29,7 @@
 //! | the daemon | the parts | the daemon starts |
 //! | a copy of the data | `copy::Relation` | a clone or a rewind begins, or a restore has moved the data |
 //! | an inspection of that copy | `copy::Directory` | the directory may have changed |
-//! | a postmaster | `Postmaster`, `copy::Replay` | another one runs |
+//! | a postmaster | `Postmaster` for what was done to it, `copy::Replay` for its WAL | another one runs |
 //! | a role in an epoch | `LocalRole` | an epoch begins or ends on this node |
 
 mod action;

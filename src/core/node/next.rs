@@ -349,7 +349,7 @@ impl Core {
             _ if self.ledger().doing.is_some() => "its bootstrap was interrupted".to_owned(),
             (Process::Up(Some(Role::Primary)), Some(found)) if reserved.is_none() || found == reserved => {
                 let timeline = reserved;
-                return Some(Operation::Resume { epoch, timeline });
+                return Some(Operation::ContinuePrimary { epoch, timeline });
             }
             (Process::Up(Some(Role::Primary)), Some(found)) => {
                 let number = |timeline: Option<Timeline>| timeline.unwrap_or_default();
@@ -545,7 +545,7 @@ impl Core {
             }
             Process::Up(Some(Role::Replica))
                 if self.copy.needs_new_binaries(&situation)
-                    && self.retries.may(Kind::Raise, observed.now) =>
+                    && self.retries.may(Kind::RemedialRestart, observed.now) =>
             {
                 let timeout_s = observed.effective.pg_ctl_timeout_s;
                 Some(Operation::RestartStandby {
@@ -561,7 +561,9 @@ impl Core {
                     .then_some(Operation::Unblock { readers })
             }
             Process::Up(Some(Role::Replica))
-                if is_replay_paused(observed) && self.retries.may(Kind::Raise, observed.now) =>
+                if is_replay_paused(observed)
+                    && situation.policy.may_intervene
+                    && self.retries.may(Kind::RemedialRestart, observed.now) =>
             {
                 Some(Operation::RestartForParameters(wanted))
             }

@@ -257,7 +257,7 @@ pub enum Operation {
     /// Make sure that commits on this postmaster would wait for standbys from the moment of its promotion.
     ArmStandby(i32),
     /// Continue with a primary that ran on while the daemon was restarted.
-    Resume {
+    ContinuePrimary {
         /// Its epoch.
         epoch: Epoch,
         /// Its agreed timeline.
@@ -326,7 +326,7 @@ pub enum Operation {
         /// The logical slots to copy meanwhile.
         missing: Option<MissingSlots>,
     },
-    /// Restart a standby whose replay is paused because a setting is lower than the primary's.
+    /// Check whether a standby's replay is paused because a setting is lower than the primary's, and if so restart it.
     RestartForParameters(DesiredConfig),
     /// Prepare the stop of the primary of this epoch while it serves: a checkpoint, and whatever else a cutover needs.
     Prepare {
@@ -425,20 +425,20 @@ impl Operation {
                 | Self::Stop(_)
                 | Self::Inspect { .. }
                 | Self::ReadEnd { .. }
-                | Self::Resume { .. }
+                | Self::ContinuePrimary { .. }
                 | Self::Cutover { .. }
                 | Self::Exchange(_)
                 | Self::MoveData(_)
         )
     }
 
-    /// Whether it may change PostgreSQL's settings.
+    /// Whether it may change PostgreSQL's settings. No probe is compared with them meanwhile.
     pub fn configures(&self) -> bool {
         !matches!(
             self,
             Self::Inspect { .. }
                 | Self::ReadEnd { .. }
-                | Self::Resume { .. }
+                | Self::ContinuePrimary { .. }
                 | Self::Clear
                 | Self::ArchiveRemaining(_)
                 | Self::Prove { .. }
@@ -470,7 +470,7 @@ impl Operation {
             Self::Bootstrap { .. } | Self::Adopt { .. } => Kind::Bootstrap,
             Self::Restart { .. } | Self::RestartStandby { .. } => Kind::Restart,
             Self::Promote { .. } => Kind::Promote,
-            Self::Resume { .. } => Kind::Resume,
+            Self::ContinuePrimary { .. } => Kind::Resume,
             Self::ArchiveRemaining(_) => Kind::Archive,
             Self::StartStandby(..) => Kind::Start,
             Self::Configure { .. } => Kind::Configure,
@@ -481,7 +481,7 @@ impl Operation {
             Self::Unblock { .. } => Kind::Unblock,
             Self::Prove { .. } => Kind::Prove,
             Self::ArmStandby(_) => Kind::Restartpoint,
-            Self::RestartForParameters(_) => Kind::Raise,
+            Self::RestartForParameters(_) => Kind::RemedialRestart,
             Self::Prepare { .. } => Kind::Checkpoint,
             Self::Fence(_) => Kind::Fence,
             Self::Stop(_) => Kind::Stop,
@@ -516,7 +516,7 @@ pub enum Kind {
     Unblock,
     Prove,
     Restartpoint,
-    Raise,
+    RemedialRestart,
     Checkpoint,
     Fence,
     Stop,
@@ -550,7 +550,7 @@ pub enum OperationResult {
     Declined(Epoch, String),
     /// The fencing promise is fulfilled.
     Promised(Promise),
-    /// A standby was started.
+    /// A standby was started: by `StartStandby`, `RestartStandby`, `RestartForParameters` or `CopySlots`.
     Started {
         /// Whether it runs with higher values than configured; the configured ones take effect at its next start.
         raised: bool,

@@ -1,8 +1,17 @@
 //! Text scenarios: what a node does after each step.
 //!
-//! A script describes the cluster in the syntax of `decide/script.rs`, and this node's machine with `server`, `lease`, `data`
-//! and `group`. `step` has the core take a step; the lines that begin with `|` are the recorded actions. Operations end with
-//! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review the diff.
+//! A script describes the cluster in the syntax of `decide/script.rs`. These statements are added:
+//!
+//! | statement | meaning |
+//! |---|---|
+//! | `server:`, `lease:`, `disk:`, `check:`, `group:` and the others in `Fixture::apply` | what this node observes |
+//! | `daemon: used=1 adopted` | a new daemon starts, with this ledger |
+//! | `step`, `run SECONDS` | the core takes one step, or all steps of that time |
+//! | `order restart`, `stop` | an operator's request; the signal to stop |
+//! | `done`, `started`, `failed why=TEXT` and the others in `Fixture::end` | the result of the main operation, or of that in the slot `of=` |
+//!
+//! The lines that begin with `|` are the recorded actions. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review the
+//! diff.
 
 use super::*;
 use crate::cluster::Incarnation;
@@ -107,7 +116,7 @@ impl Fixture {
         }
     }
 
-    /// Another daemon starts: `running=1` if a primary of that epoch ran on meanwhile, `doing=clone` and `guest` as the ledger
+    /// Another daemon starts: `running=1` if a primary of that epoch ran on meanwhile, `doing=clone` and `adopted` as the ledger
     /// says.
     fn restart(&mut self, words: &[(String, String)]) {
         let mut running = None;
@@ -120,7 +129,7 @@ impl Fixture {
                 ("doing", _) => self.ledger.doing = None,
                 ("used", epoch) => self.ledger.used = Epoch(number(epoch)),
                 ("pledged", ms) => self.ledger.failsafe_promise_ms = number(ms),
-                ("guest", _) => self.ledger.is_adopted = true,
+                ("adopted", _) => self.ledger.is_adopted = true,
                 ("new", _) => self.ledger.is_new = true,
                 _ => panic!("daemon: {key}"),
             }
@@ -210,6 +219,12 @@ impl Fixture {
         let conditions = self.core.publisher.report().monitoring.conditions.iter();
         for condition in conditions.filter(|condition| !before.monitoring.conditions.contains(condition)) {
             writeln!(text, "reports {condition}").unwrap();
+        }
+        for ended in &before.monitoring.conditions {
+            let conditions = &self.core.publisher.report().monitoring.conditions;
+            if conditions.iter().all(|condition| condition.code != ended.code) {
+                writeln!(text, "no longer reports {}", ended.code.as_str()).unwrap();
+            }
         }
         let preparation = &self.core.publisher.report().preparation;
         if let Some(now) = preparation
@@ -345,6 +360,26 @@ impl Fixture {
             ),
             _ => panic!("nothing ends with '{how}'"),
         };
+        let running = self.core.operations.at(slot);
+        let fits = match &done {
+            OperationResult::Started { .. } => matches!(
+                running,
+                Some(
+                    Operation::StartStandby(..)
+                        | Operation::RestartStandby { .. }
+                        | Operation::RestartForParameters(_)
+                        | Operation::CopySlots { .. }
+                )
+            ),
+            OperationResult::Inspected(..) => matches!(running, Some(Operation::Inspect { .. })),
+            OperationResult::End(..) => matches!(running, Some(Operation::ReadEnd { .. })),
+            _ => running.is_some(),
+        };
+        if !fits {
+            let running = running.map_or("none".to_owned(), |it| it.kind().to_string());
+            return format!("ignored, because the running operation is {running}\n")
+                + &self.step(Event::Observe);
+        }
         self.step(Event::Finished(slot, done))
     }
 

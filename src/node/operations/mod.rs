@@ -178,7 +178,7 @@ async fn perform(
             );
             Unblocker::new(&ops, true).during(work).await
         }
-        Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await?,
+        Operation::ContinuePrimary { epoch, timeline } => promote::resume(&ops, epoch, timeline).await?,
         Operation::ArchiveRemaining(only) => {
             ops.postgres.wal().archive_remaining(Some(only)).await;
             OperationResult::Succeeded

@@ -63,7 +63,7 @@ pub(super) async fn promote(
         };
         let mut lost = Vec::new();
         if has_logical_slots {
-            lost = permanent_slots::give_up_unproven(&ops, &owners, proof).await?;
+            lost = permanent_slots::give_up_unproven(&ops, &owners, proof.clone()).await?;
         }
         ops.postgres.wal().reserve_timelines(current, target)?;
         // Standbys cannot stream without their slots, and commits may wait for standbys. A standby can have slots too, so they
@@ -89,7 +89,7 @@ pub(super) async fn promote(
         }
         let ((), early) = tokio::try_join!(await_promotion(&ops, deadline, target), meanwhile)?;
         if standby == Standby::Stopped {
-            lost = permanent_slots::give_up_unproven(&ops, &owners, proof).await?;
+            lost = permanent_slots::give_up_unproven(&ops, &owners, proof.clone()).await?;
         }
         permanent_slots::drop_lost(&ops, &lost).await;
         if early.is_err() {

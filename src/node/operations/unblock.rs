@@ -66,7 +66,7 @@ impl<'a> Unblocker<'a> {
     async fn round(&mut self) -> Result<bool, PostgresError> {
         let mut readers = Vec::new();
         if self.readers {
-            self.resume_replay();
+            self.continue_startup_process();
             readers = self.ops.session.end_conflicting_readers().await?;
         }
         for pid in &readers {
@@ -82,7 +82,7 @@ impl<'a> Unblocker<'a> {
         Ok(receiver.is_some() || !readers.is_empty())
     }
 
-    fn resume_replay(&self) {
+    fn continue_startup_process(&self) {
         let postmaster = self.ops.guard.watch().latest().postmaster;
         for process in postmaster.into_iter().flat_map(SuspendedProcess::below) {
             if process.is_startup() && process.resume() {

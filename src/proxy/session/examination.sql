@@ -1,5 +1,7 @@
 -- This runs with the client's search_path, so operators are qualified too.
 UNION ALL SELECT 'role', '', '' WHERE pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) 'none'
+-- A login can begin with another role, and PostgreSQL does not list this parameter.
+UNION ALL SELECT 'setting', 'role', 'none'
 UNION ALL (
     WITH settings AS (
         SELECT name, setting, reset_val, source, context FROM pg_catalog.pg_show_all_settings()

@@ -445,6 +445,17 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         session.query(back).await;
         session.move_examined(&server).await.unwrap();
     }
+    server.sql("ALTER ROLE scram SET role = other").await;
+    let mut session = Session::open(&server, "scram").await;
+    session.query("SET ROLE NONE").await;
+    session.move_examined(&server).await.unwrap();
+    assert!(
+        session
+            .query("SELECT 'is ' || current_user")
+            .await
+            .contains("is scram")
+    );
+    server.sql("ALTER ROLE scram RESET role").await;
     // State that the server cannot report still prevents a move.
     for text in [
         "SELECT setseed(0.5)",
