@@ -102,8 +102,9 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
     let cost = |received: &ReceivedReport| {
         let info = &received.report.info;
         let own = &received.report.monitoring.round_trips_ms;
-        if late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late || has_failed_disk(&received.report)
-        {
+        let is_late = late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late;
+        // A transfer to a daemon that stops leaves the group without a leader until an election.
+        if is_late || has_failed_disk(&received.report) || received.report.is_stopping {
             return Some((info.raft_id, IMPAIRED_MS));
         }
         if !reached
