@@ -35,7 +35,7 @@
 //! The rejoin of the former primary:
 //!
 //! 1. `node::operations::upkeep::{inspect, read_end}`: the node reads where its WAL ends.
-//! 2. `core::decide::rejoin`: that is after the fork, so its duty is `Rewind`. `core::node::copy::replacement` may give the data up instead.
+//! 2. `core::decide::rejoin`: that is after the fork, so its duty is `Rewind`. `core::node::copy::replacement` may clone instead.
 //! 3. `DataCopy::begin_replacement`: the ledger records the rewind and a new incarnation.
 //! 4. `node::operations::rewind`, `postgres::datadir::rewind`: the diverged WAL is saved, and pg_rewind runs.
 //! 5. `node::operations::follow::start`, `core::decide::sync`: the standby starts, and enters the quorum.
@@ -44,7 +44,7 @@
 //!
 //! 1. `cli::commands::restore`, `api::requests`, `leader::requests`, `core::procedure::backup::request`: the procedure starts.
 //! 2. `Core::jobs`, `node::backup::jobs`, `postgres::backup::copy`: one member restores and recovers a copy.
-//! 3. `node::operations::cutover`: after the operator's request, the primary stops with all of its WAL archived, and the entry is committed.
+//! 3. `node::operations::cutover`: on the operator's request, the primary stops with all of its WAL archived, and the entry is committed.
 //! 4. `core::node::copy::restore`, `node::operations::restore::move_data`, `postgres::datadir::restore_dir`: that member installs the copy.
 //! 5. `node::operations::restart`: it starts as the primary, and the others rejoin as above.
 //!
@@ -84,9 +84,9 @@
 //! | `tcp` | this machine's TCP connections, whichever process owns them | listing and resetting them, raw `segments`, unanswered `handshakes` |
 //! | [`log`], `rest_client`, `certificates` | logging; requests to a node's API; the expiry and reload of certificates | |
 //!
-//! `watch` (channels without locks) and `resolver` (host names) are shared with `raft/`, and `testing` supports the unit tests. The modules form layers, which
-//! `chaos-tests/tests/architecture.rs` checks. `raft/` (consensus on opaque bytes) and `storage/` (its durable log) know nothing of
-//! PostgreSQL. `chaos-tests/` has the tests on real clusters, the simulator, the fault injector and the benchmarks.
+//! `watch` (channels without locks) and `resolver` (host names) are shared with `raft/`, and `testing` supports the unit tests. The modules
+//! form layers, which `chaos-tests/tests/architecture.rs` checks. `raft/` (consensus on opaque bytes) and `storage/` (its durable log) know
+//! nothing of PostgreSQL. `chaos-tests/` has the tests on real clusters, the simulator, the fault injector and the benchmarks.
 //!
 //! # Terms
 //!

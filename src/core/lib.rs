@@ -1,7 +1,8 @@
 //! Every decision that Matriarch makes, as pure functions and state machines.
 //!
 //! This crate depends on no runtime and no system call wrapper, and `make lint` rejects the standard library's clocks, files,
-//! sockets, processes and threads. Only the loader of the node file in [`config`] reads files. The daemon and the simulator drive the same code.
+//! sockets, processes and threads. Only the loader of the node file in [`config`] reads files. The daemon and the simulator drive the same
+//! code.
 //!
 //! `cargo test -p matriarch-core` runs the recorded scenarios. The main crate's `lib.rs` has the map of all modules.
 #![forbid(unsafe_code)]

@@ -8,8 +8,8 @@
 //! 5. The loops: leader, reporter, node. systemd is notified when the REST API is open; forming a group may take as
 //!    long as the other nodes need.
 //!
-//! On shutdown the proxies' virtual IP is handed over first. Then the node loop ends, which stops PostgreSQL and lets the leader know. Then Raft leadership is
-//! transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
+//! On shutdown the proxies' virtual IP is handed over first. Then the node loop ends, which stops PostgreSQL and lets the leader know. Then
+//! Raft leadership is transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
 #[cfg(test)]

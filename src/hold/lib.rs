@@ -10,8 +10,8 @@
 //! A deferred cancel ends with its request, so it never turns a commit into an error, but it still stops a procedure that commits in a
 //! loop. No other signal is touched.
 //!
-//! One build serves every supported version, without PostgreSQL's headers. It reads only the first members of the server's structures, and uses only functions
-//! and variables that are the same in all of them, except where it tests the version. It answers PostgreSQL's ABI check
+//! One build serves every supported version, without PostgreSQL's headers. It reads only the first members of the server's structures, and
+//! uses only functions and variables that are the same in all of them, except where it tests the version. It answers PostgreSQL's ABI check
 //! with the server's own values, so the daemon loads it only into versions that were tested. It needs no particular C library.
 //!
 //! Safety: a backend has one thread. PostgreSQL raises errors with `longjmp`, so no function here may own a value with a destructor.

@@ -1,4 +1,5 @@
-//! Ends a session that a pooler could not reset. PgBouncer ignores the result of its reset query, and passes the session to the next client.
+//! Ends a session that a pooler could not reset. PgBouncer ignores the result of its reset query, and passes the session to the next
+//! client.
 
 use crate::{PqCommMethods, major_version, refuse, session_state};
 use core::ffi::{CStr, c_char, c_int};

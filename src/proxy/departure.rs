@@ -1,7 +1,7 @@
 //! Decides when a session ends whose address is being handed over to another machine.
 //!
-//! Clients that begin to connect wait for the handover, so sessions end early. But a client that has just connected is not failed: it completes
-//! its login, and gets the result of its first statement.
+//! Clients that begin to connect wait for the handover, so sessions end early. But a client that has just connected is not failed: it
+//! completes its login, and gets the result of its first statement.
 
 use matriarch_core::cluster::Moment;
 

@@ -34,7 +34,8 @@ pub async fn move_obstacles(session: &Session) -> Vec<String> {
                 None => "its functions could not be read".to_owned(),
             };
             let sentence = format!(
-                "proxy sessions in database \"{database}\" will be terminated instead of moved (which does not affect clients of PgBouncer), because {why}"
+                "proxy sessions in database \"{database}\" will be terminated instead of moved (which does not affect clients of \
+                 PgBouncer), because {why}"
             );
             found.push(matriarch_core::text::one_line(&sentence));
         }

@@ -90,21 +90,28 @@ codes! {
     NoPrimary "no-primary" Writes Critical "run `matriarch explain`";
     CommitsBlocked "commits-blocked" Writes Critical "check the synchronous standbys and the primary's disk";
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
-    ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung";
-    DiskFailing "disk-failing" Writes Warning "check that disk and the kernel log of the member; for the primary, `matriarch explain` shows why it has not been replaced";
-    ClientLinkDown "client-link-down" Writes Warning "check the cable, the switch port, the VLAN and the firewall of the virtual IP's interface";
+    ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is \
+        suspended or hung";
+    DiskFailing "disk-failing" Writes Warning "check that disk and the kernel log of the member; for the primary, `matriarch explain` \
+        shows why it has not been replaced";
+    ClientLinkDown "client-link-down" Writes Warning "check the cable, the switch port, the VLAN and the firewall of the virtual IP's \
+        interface";
     DatabaseUnusable "database-unusable" Writes Warning "install the locale or library that the database needs there";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";
-    UpstreamNotPrimary "upstream-not-primary" Durability Warning "check the upstream cluster, and that standby_cluster.host lists all its members";
+    UpstreamNotPrimary "upstream-not-primary" Durability Warning "check the upstream cluster, and that standby_cluster.host lists all its \
+        members";
     StandbyClusterUnreachable "standby-cluster-unreachable" Failover Warning "check that cluster, the network and its pg_hba.conf";
     ProxyRuleUnusable "proxy-rule-unusable" Writes Warning "change the rule, or let these clients connect directly to PostgreSQL";
-    ProxyRulesUnreadable "proxy-rules-unreadable" Writes Critical "check that this member can connect to that server as the superuser, and that its pg_hba.conf has no errors";
+    ProxyRulesUnreadable "proxy-rules-unreadable" Writes Critical "check that this member can connect to that server as the superuser, \
+        and that its pg_hba.conf has no errors";
     VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
     ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
-    PgbouncerDown "pgbouncer-down" Writes Warning "run `systemctl status pgbouncer` and `matriarch check` there, and check notify.pgbouncer";
-    PgbouncerWaiting "pgbouncer-waiting" Writes Warning "end long transactions or raise default_pool_size; if PgBouncer was paused manually, run RESUME on its console";
+    PgbouncerDown "pgbouncer-down" Writes Warning "run `systemctl status pgbouncer` and `matriarch check` there, and check \
+        notify.pgbouncer";
+    PgbouncerWaiting "pgbouncer-waiting" Writes Warning "end long transactions or raise default_pool_size; if PgBouncer was paused \
+        manually, run RESUME on its console";
     MemberUnreachable "member-unreachable" Failover Warning "start it; if its machine is lost permanently, replace it";
     RaftLinkDown "raft-link-down" Failover Warning "check the firewalls and the network between these members";
     PostgresDown "postgres-down" Failover Warning "check the member's log";
@@ -114,18 +121,24 @@ codes! {
     CannotServe "cannot-serve" Failover Warning "correct that on the member, or give it the tag nofailover";
     LibraryMissing "library-missing" Failover Warning "install the extension's package there, or drop the extension";
     NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";
-    FailoverSlow "failover-slow" Failover Warning "end the queries that block its replay, lower max_standby_streaming_delay, or check its disk";
+    FailoverSlow "failover-slow" Failover Warning "end the queries that block its replay, lower max_standby_streaming_delay, or check its \
+        disk";
     Paused "paused" Failover Warning "run `matriarch resume` after the maintenance";
-    LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser, postgresql.database or pg_hba.conf, and run `matriarch reload`";
-    ReplicationLoginFailed "replication-login-failed" Failover Critical "if the login is rejected, correct postgresql.authentication.replication or pg_hba.conf and run `matriarch reload`; otherwise check the network and postgresql.connect_address";
+    LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser, postgresql.database or pg_hba.conf, \
+        and run `matriarch reload`";
+    ReplicationLoginFailed "replication-login-failed" Failover Critical "if the login is rejected, correct \
+        postgresql.authentication.replication or pg_hba.conf and run `matriarch reload`; otherwise check the network and \
+        postgresql.connect_address";
     GuardDown "guard-down" Failover Critical "check the member's log, and restart its daemon";
     WatchdogFailed "watchdog-failed" Failover Warning "check watchdog.device and its permissions";
     LeaseExtended "lease-extended" Failover Warning "check the CPU load and the network, and give the daemon CAP_SYS_NICE";
     VoterTooDistant "voter-too-distant" Failover Warning "raise ttl, and then raft.election_max on all nodes; see docs/reference/sites.md";
     RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
     CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";
-    CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the nofailover tag, or repair the network between the sites";
-    SynchronousModeUnset "synchronous-mode-unset" Durability Warning "set synchronous_mode and synchronous_mode_strict with `matriarch edit-config`";
+    CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the \
+        nofailover tag, or repair the network between the sites";
+    SynchronousModeUnset "synchronous-mode-unset" Durability Warning "set synchronous_mode and synchronous_mode_strict with `matriarch \
+        edit-config`";
     SynchronousStandbyMissing "synchronous-standby-missing" Durability Warning "check why the standby does not keep up";
     WeakSynchronousCommit "weak-synchronous-commit" Durability Warning "reset synchronous_commit there, unless these commits may be lost";
     CommitsCancelable "commits-cancelable" Durability Warning "reconnect these sessions, or run `matriarch restart --rolling`";
@@ -137,25 +150,36 @@ codes! {
     ReplicationLag "replication-lag" Durability Warning "check the network, the standby's disk, and queries that delay replay";
     ReplayPaused "replay-paused" Durability Warning "run SELECT pg_wal_replay_resume() there";
     ArchiveFailing "archive-failing" Durability Critical "check archive_command and the primary's PostgreSQL log";
-    ArchivingCeased "archiving-ceased" Durability Critical "configure archiving on all members, and take a base backup; if you want no archive, set archive_mode to off in the node files, or with `matriarch edit-config` if they do not set it";
+    ArchivingCeased "archiving-ceased" Durability Critical "configure archiving on all members, and take a base backup; if you want no \
+        archive, set archive_mode to off in the node files, or with `matriarch edit-config` if they do not set it";
     ArchiveIncomplete "archive-incomplete" Durability Critical "check the archive, and take a base backup";
     RepositoryUnusable "repository-unusable" Durability Warning "check backup.repository and its storage";
-    RepositoryDetached "repository-detached" Durability Warning "when it is available again, run `matriarch edit-config -s backup_detached=null`";
-    RepositorySpaceLow "repository-space-low" Durability Warning "add space, or lower the retention, and run `matriarch reload` and `matriarch backup expire`";
-    BackupDamaged "backup-damaged" Durability Warning "check the repository's storage; the warning ends when these files have expired, or a restore test finds them repaired";
-    RecoveryWindowShortened "recovery-window-shortened" Durability Warning "if it was removed, put a copy back; the warning ends when the backups before it have expired";
-    BackupSuspended "backup-suspended" Durability Critical "run `matriarch backup resume` once the original cluster is gone, or set another backup.stanza";
+    RepositoryDetached "repository-detached" Durability Warning "when it is available again, run `matriarch edit-config -s \
+        backup_detached=null`";
+    RepositorySpaceLow "repository-space-low" Durability Warning "add space, or lower the retention, and run `matriarch reload` and \
+        `matriarch backup expire`";
+    BackupDamaged "backup-damaged" Durability Warning "check the repository's storage; the warning ends when these files have expired, or \
+        a restore test finds them repaired";
+    RecoveryWindowShortened "recovery-window-shortened" Durability Warning "if it was removed, put a copy back; the warning ends when the \
+        backups before it have expired";
+    BackupSuspended "backup-suspended" Durability Critical "run `matriarch backup resume` once the original cluster is gone, or set \
+        another backup.stanza";
     BackupFailed "backup-failed" Durability Warning "correct the cause, and run `matriarch backup now`";
     BackupMissing "backup-missing" Durability Warning "run `matriarch backup now`";
     RestoreTestFailed "restore-test-failed" Durability Critical "run `matriarch backup now --full`, then `matriarch backup verify`";
     RestoreNotTested "restore-not-tested" Durability Warning "run `matriarch backup verify`";
-    RestoreUnfinished "restore-unfinished" Resources Warning "run `matriarch restore finish` when the copy or the rollback is no longer needed";
-    RollbackUnavailable "rollback-unavailable" Durability Critical "correct the cause on the old version, or give up the rollback with `matriarch upgrade finish`";
-    UpgradeRowsDiffer "upgrade-rows-differ" Durability Warning "run `matriarch upgrade status --verify`, and see docs/reference/upgrades.md#differences";
-    SlotUnusable "slot-unusable" Durability Warning "check the slot's definition under `slots` in the dynamic configuration, and the member's log";
+    RestoreUnfinished "restore-unfinished" Resources Warning "run `matriarch restore finish` when the copy or the rollback is no longer \
+        needed";
+    RollbackUnavailable "rollback-unavailable" Durability Critical "correct the cause on the old version, or give up the rollback with \
+        `matriarch upgrade finish`";
+    UpgradeRowsDiffer "upgrade-rows-differ" Durability Warning "run `matriarch upgrade status --verify`, and see \
+        docs/reference/upgrades.md#differences";
+    SlotUnusable "slot-unusable" Durability Warning "check the slot's definition under `slots` in the dynamic configuration, and the \
+        member's log";
     SlotMissing "slot-missing" Durability Warning "let the slot's consumer advance";
     SubscriptionStalled "subscription-stalled" Durability Warning "check the primary's PostgreSQL log, and see the runbook";
-    SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer needed";
+    SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer \
+        needed";
     DiskSpaceLow "disk-space-low" Resources Warning "free or add space; never remove files from pg_wal";
     DiskSlow "disk-slow" Resources Warning "check the load and the health of that disk, and any limit on its IOPS";
     ProcessSuspended "process-suspended" Resources Warning "run `kill -CONT PID` on that member, or detach the debugger";
@@ -167,9 +191,11 @@ codes! {
     VersionUntested "version-untested" Resources Warning "update Matriarch";
     BinaryOutdated "binary-outdated" Resources Warning "run `matriarch restart --rolling` after the update is installed on all members";
     CollationMismatch "collation-mismatch" Resources Warning "install the primary's versions of the C library, the locales and ICU there";
-    CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX, then ALTER DATABASE ... REFRESH COLLATION VERSION";
+    CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX, then \
+        ALTER DATABASE ... REFRESH COLLATION VERSION";
     HbaMismatch "hba-mismatch" Resources Warning "make postgresql.pg_hba the same on all members, and run `matriarch reload`";
-    ConfigurationInvalid "configuration-invalid" Resources Critical "correct the file, and run `matriarch reload`; until then a failover may not complete";
+    ConfigurationInvalid "configuration-invalid" Resources Critical "correct the file, and run `matriarch reload`; until then a failover \
+        may not complete";
     HbaInvalid "hba-invalid" Resources Critical "correct the file before PostgreSQL is restarted";
     TlsFileUnusable "tls-file-unusable" Resources Critical "correct the file before PostgreSQL or the daemon is restarted";
     ConfigurationMismatch "configuration-mismatch" Resources Warning "make the node files the same, and reload or restart the member";

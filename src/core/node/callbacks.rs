@@ -69,7 +69,7 @@ impl Callbacks {
             }
             (Service::Down, up) => {
                 let demoted = self.last == Some(Service::Primary) && up == Service::Replica;
-                let other = demoted || up == Service::StandbyLeader && self.last != Some(up);
+                let other = demoted || (up == Service::StandbyLeader && self.last != Some(up));
                 let action = match (other, self.restarting) {
                     (true, _) => "on_role_change",
                     (false, true) => "on_restart",

@@ -83,8 +83,9 @@ impl Core {
         }
     }
 
-    /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain. That
-    /// is assumed if a disk fails, and unless another member passes the test. A primary that hangs only needs that no other member fails it.
+    /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain.
+    /// That is assumed if a disk fails, and unless another member passes the test. A primary that hangs only needs that no other member
+    /// fails it.
     pub(super) fn why_to_restart(&self, observed: &Observation) -> Option<&TestProblem> {
         let tests = self.tests.results();
         let limit_ms = observed.settings.primary_hang_timeout_ms;

@@ -7,8 +7,8 @@
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
 //! it observes and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
 //!
-//! All state belongs to *parts*, such as `DataCopy`, `Restarts` or `Replication`. A part has private fields and never changes another part. It
-//! is told what has happened, sees the rest of the node as a `Situation`, and adds its actions to the `Outputs`. [`Core`] only connects
+//! All state belongs to *parts*, such as `DataCopy`, `Restarts` or `Replication`. A part has private fields and never changes another part.
+//! It is told what has happened, sees the rest of the node as a `Situation`, and adds its actions to the `Outputs`. [`Core`] only connects
 //! the parts:
 //!
 //! | file | what it does | changes parts |

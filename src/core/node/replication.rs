@@ -174,7 +174,8 @@ pub(super) fn due_sync_proof(state: &State, epoch: Epoch) -> SyncProof {
     }
 }
 
-/// The configuration that PostgreSQL should have while it streams from `endpoint`, or from no server. `alone`: there has been no primary for a while.
+/// The configuration that PostgreSQL should have while it streams from `endpoint`, or from no server. `alone`: there has been no primary
+/// for a while.
 pub(super) fn wanted(
     observed: &Observation,
     endpoint: Option<&Endpoint>,

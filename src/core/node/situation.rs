@@ -54,7 +54,8 @@ pub(super) struct Policy {
     /// Whether the running server is an adopted one: it already ran when this node joined its first cluster, which has not changed it yet.
     /// That ends in the first step in which its duty is to follow, or when it gets an epoch.
     pub(super) is_adopted: bool,
-    /// Whether this node may change, stop or give up its running server without being asked to. False in a pause, and for an adopted server.
+    /// Whether this node may change, stop or give up its running server without being asked to. False in a pause, and for an adopted
+    /// server.
     pub(super) may_intervene: bool,
     /// Whether it may start a stopped server, and rewind or replace its data.
     pub(super) may_change_data: bool,

@@ -83,8 +83,8 @@ pub struct CopyPlan {
 }
 
 impl CopyPlan {
-    /// The plan for a standby with the slots `ours`. `theirs`: those of the primary, read afterward, if it has answered. No copy of an unlisted slot
-    /// retains more than `wal_limit` bytes.
+    /// The plan for a standby with the slots `ours`. `theirs`: those of the primary, read afterward, if it has answered. No copy of an
+    /// unlisted slot retains more than `wal_limit` bytes.
     pub fn new(
         work: &SlotWork,
         major: u32,

@@ -84,8 +84,8 @@ pub struct MissingSlots {
     pub primary: Endpoint,
 }
 
-/// The result of the maintenance of the slots that are not members': a standby's copies of logical slots, where PostgreSQL does not synchronize
-/// them by itself, and on any server what is left to do.
+/// The result of the maintenance of the slots that are not members': a standby's copies of logical slots, where PostgreSQL does not
+/// synchronize them by itself, and on any server what is left to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalSlots {
     /// The primary has them, this standby has no copy that can be advanced.
@@ -175,7 +175,8 @@ impl SlotKeeper {
         self.known = None;
     }
 
-    /// Records which members are reachable, which postmaster runs, and whether a restart is due. `may_copy`: none has just failed, and the policy permits one.
+    /// Records which members are reachable, which postmaster runs, and whether a restart is due. `may_copy`: none has just failed, and the
+    /// policy permits one.
     pub(super) fn update(&mut self, observed: &Observation, may_copy: bool) {
         let ages = observed
             .answer

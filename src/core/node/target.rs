@@ -204,7 +204,8 @@ impl TargetStatus {
         true
     }
 
-    /// The operation on the target instance that begins now. `system_id` is that of the member's own data, and `serves` whether that accepts clients.
+    /// The operation on the target instance that begins now. `system_id` is that of the member's own data, and `serves` whether that
+    /// accepts clients.
     pub(super) fn next(
         &mut self,
         situation: &Situation<'_>,

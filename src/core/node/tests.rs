@@ -7,11 +7,11 @@
 //! | `server:`, `lease:`, `disk:`, `check:`, `group:` and the others in `Fixture::apply` | what this node observes |
 //! | `daemon: used=1 adopted` | a new daemon starts, with this ledger |
 //! | `step`, `run SECONDS` | the core takes one step, or all steps of that time |
-//! | `order restart`, `stop` | an operator's request; the signal to stop |
+//! | `request restart`, `stop` | an operator's request; the signal to stop |
 //! | `done`, `started`, `failed why=TEXT` and the others in `Fixture::end` | the result of the main operation, or of that in the slot `of=` |
 //!
-//! The lines that begin with `|` are the recorded actions. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review the
-//! diff.
+//! The lines that begin with `|` are the recorded actions. `MATRIARCH_RECORD=1 cargo test -p matriarch-core scenarios` records them; review
+//! the diff.
 
 use super::*;
 use crate::cluster::Incarnation;
@@ -761,7 +761,7 @@ fn transcript(script: &str) -> String {
             "run" => fixture.run(number(rest)),
             "unarmed" => fixture.step(Event::ArmFailed(Epoch(number(rest)))),
             "stop" => fixture.step(Event::Stop),
-            "order" => fixture.step(Event::Request(request(&words(rest)), 1)),
+            "request" => fixture.step(Event::Request(request(&words(rest)), 1)),
             "done" | "started" | "promoted" | "promised" | "read" | "found" | "failed" | "not-promoted" => {
                 fixture.end(verb, &words(rest))
             }

@@ -4,6 +4,9 @@
 //! beside the data directory, or inside it if that cannot be renamed. Its *parts* are its tablespaces and its WAL directory, each in a
 //! subdirectory of the location that the node's own data uses. [`DataDirs::place`] has all names; `docs/reference/files.md` lists them.
 //!
+//! A move in one direction needs no journal: `PG_VERSION` leaves first and arrives last, so the directories show what remains to be done.
+//! Only an `Exchange` has one, because both of its sides look complete at every point.
+//!
 //! Base backups and pg_rewind do not copy names that begin with `pgsql_tmp`. However, pg_rewind removes them in its target, like every
 //! other file that the source lacks: see [`DataDirs::require_nothing_kept_within`].
 

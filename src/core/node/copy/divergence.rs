@@ -120,8 +120,8 @@ impl DataCopy {
         }
     }
 
-    /// Gives up data that this node has found on a timeline of another bootstrap or recovery. If the cluster's history has a timeline of the
-    /// same ID, neither the history files nor pg_rewind may show a difference.
+    /// Gives up data that this node has found on a timeline of another bootstrap or recovery. If the cluster's history has a timeline of
+    /// the same ID, neither the history files nor pg_rewind may show a difference.
     pub(super) fn check_lineage(&mut self, situation: &Situation<'_>) {
         let Situation { observed, ledger, .. } = situation;
         let state = &observed.state;

@@ -14,8 +14,8 @@
 //! | 60 s | it is not consistent yet, and waits for a segment that the primary has removed | a clone |
 //! | 3 starts | it has never streamed, and exits while it replays the archive | a clone |
 //!
-//! A standby uses its `restore_command` only while streaming cannot give it the WAL that it needs. Otherwise a hanging archive would keep it
-//! from following a new primary, and from being promoted.
+//! A standby uses its `restore_command` only while streaming cannot give it the WAL that it needs. Otherwise a hanging archive would keep
+//! it from following a new primary, and from being promoted.
 
 use super::directory::Unusable;
 use super::{DataCopy, Relation};
@@ -187,8 +187,8 @@ impl DataCopy {
 
 /// Clones.
 impl DataCopy {
-    /// Why its standby is not started again, if it keeps failing on its way through the archive. PostgreSQL cannot replay a restore's change
-    /// of timeline in hot standby if a transaction was prepared just before. The next method of cloning does not need that WAL.
+    /// Why its standby is not started again, if it keeps failing on its way through the archive. PostgreSQL cannot replay a restore's
+    /// change of timeline in hot standby if a transaction was prepared just before. The next method of cloning does not need that WAL.
     pub(crate) fn why_not_to_start(&self) -> Option<Unusable> {
         matches!(self.relation, Relation::CatchingUp { starts, .. } if starts >= MAX_STARTS)
             .then_some(Unusable::CannotCatchUp)

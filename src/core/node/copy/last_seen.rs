@@ -148,8 +148,8 @@ impl DataCopy {
         self.recorder.write_if_due(observed.now, out);
     }
 
-    /// Handles a copy that has less WAL than it had flushed. A standby's becomes a new incarnation, of which no acknowledgement is expected,
-    /// and fetches the WAL again. A primary's may have pages that are newer than its WAL, so it is given up.
+    /// Handles a copy that has less WAL than it had flushed. A standby's becomes a new incarnation, of which no acknowledgement is
+    /// expected, and fetches the WAL again. A primary's may have pages that are newer than its WAL, so it is given up.
     pub(crate) fn handle_shortfall(&mut self, situation: &Situation<'_>, out: &mut Outputs) -> ReportedEnd {
         if !self.is_comparable(situation) {
             return ReportedEnd::Holds;

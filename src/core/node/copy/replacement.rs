@@ -65,7 +65,8 @@ impl Replacement {
         replacement
     }
 
-    /// Returns to the rebuild that is in the ledger. Without one, a system identifier there only marks the data as a copy that is not agreed.
+    /// Returns to the rebuild that is in the ledger. Without one, a system identifier there only marks the data as a copy that is not
+    /// agreed.
     fn restore_rebuild(&mut self, ledger: &LedgerRecord) {
         self.rebuilds = ledger.rebuilds;
         self.upstream_id = if ledger.rebuilds { ledger.upstream_id } else { None };

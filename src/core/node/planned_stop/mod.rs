@@ -70,8 +70,8 @@ enum Phase {
 }
 
 impl Purpose {
-    /// The stop that waits for its preparation, while the primary of this epoch serves. A failover does not, and neither does a primary that
-    /// cannot do its work.
+    /// The stop that waits for its preparation, while the primary of this epoch serves. A failover does not, and neither does a primary
+    /// that cannot do its work.
     pub(super) fn of(
         duty: &Duty,
         epoch: Epoch,

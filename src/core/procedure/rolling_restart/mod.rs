@@ -513,7 +513,8 @@ fn is_healthy(view: &View<'_>, report: &Report) -> bool {
     }
 }
 
-/// Whether this is a running standby with `recovery_min_apply_delay`. After a restart or a switchover, it streams again only after that delay.
+/// Whether this is a running standby with `recovery_min_apply_delay`. After a restart or a switchover, it streams again only after that
+/// delay.
 fn is_delayed(report: &Report) -> bool {
     let runs = |it: &PostgresReport| it.role == Role::Replica && it.state == PostgresState::Running;
     report.monitoring.delays_replay() && report.postgres.as_ref().is_some_and(runs)
