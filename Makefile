@@ -60,14 +60,17 @@ test-compat: prepare
 	PREVIOUS_BIN=$$previous $(call daemon,integration) \
 	  cargo test --workspace --test cluster --locked -- --ignored --nocapture update::
 
-## Run the tests of upgrades and restores that take many minutes each (45 minutes in total). ONLY=upgrade_ or ONLY=restore_ selects one kind.
+## Run the tests of upgrades, restores and unusual installations that take minutes each (55 minutes in total).
+## ONLY=upgrade or ONLY=restore_ selects one kind.
 ## RESTORE_MODE=--in-place restores in place, and TO=19 sets the target version.
 ## DUMP=file instead loads that output of pg_dumpall, and compares dumps across a cutover and a rollback.
 test-long: prepare
 	@.ci/versions 17 18 $(TO)
 	$(call build_daemon,integration)
 	$(call daemon,integration) TO=$(TO) $(if $(DUMP),DUMP=$(abspath $(DUMP))) cargo test --workspace --test cluster --locked -- \
-	  --ignored --nocapture --test-threads 1 $(if $(DUMP),a_dump_is,$(or $(ONLY),upgrade_ restore_) --skip a_dump_is)
+	  --ignored --nocapture --test-threads 1 $(if $(DUMP),a_dump_is,$(or $(ONLY),upgrade restore_) --skip a_dump_is)
+	$(if $(ONLY)$(DUMP),,.ci/prepare chaos && $(call daemon,integration) cargo test --workspace --test system --locked -- \
+	  --ignored --test-threads 1 documentation::)
 
 ## Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
 ## through a proxy that moves the session (10 minutes). STREAMS=500 runs fewer streams.

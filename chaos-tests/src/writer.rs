@@ -21,12 +21,12 @@ const PINNED_PACE: Duration = Duration::from_millis(20);
 
 /// Creates the table. The clients number the rows; no constraint prevents duplicates.
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS writer_rows (writer int NOT NULL, seq bigint NOT NULL)";
-/// SQL for the timeline of a server that accepts writes. Each major version counts its own: with the setting `judge.versions` the
+/// SQL for the timeline of a server that accepts writes. Each major version counts its own: with the setting `writer.versions` the
 /// version is added this many times.
 macro_rules! timeline {
     () => {
         "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int \
-         + coalesce(current_setting('writer_rows.versions', true)::int, 0) * (current_setting('server_version_num')::int / 10000)"
+         + coalesce(current_setting('writer.versions', true)::int, 0) * (current_setting('server_version_num')::int / 10000)"
     };
 }
 pub(crate) use timeline;

@@ -25,7 +25,7 @@ const WAIT_LIMIT: Duration = Duration::from_secs(10);
 /// How long the operator may take to finish once the faults have ended.
 const COMPLETION: Duration = Duration::from_secs(240);
 /// The parameter that makes clients add the major version to their stamps.
-pub const VERSIONS: &str = "judge.versions: 1000000";
+pub const VERSIONS: &str = "writer.versions: 1000000";
 
 /// The options of a cluster that can be upgraded, and checked afterwards.
 pub fn options(mut options: Options) -> Options {

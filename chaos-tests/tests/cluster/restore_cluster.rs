@@ -167,6 +167,7 @@ const ENABLE: &str = "ALTER SUBSCRIPTION feed ENABLE";
 const IS_ENABLED: &str = "SELECT subenabled FROM pg_subscription";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes about two minutes: make test-long"]
 async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     if !matriarch_chaos::plain::has_pgbackrest() {
         return;

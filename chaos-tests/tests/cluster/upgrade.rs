@@ -409,6 +409,7 @@ async fn major_upgrade_cutover_and_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes about two minutes: make test-long"]
 async fn a_transaction_on_the_target_instance_does_not_keep_the_primary_down() {
     let mut options = logical();
     options.shared_parameters.push("max_prepared_transactions: 2");
@@ -444,6 +445,7 @@ async fn a_transaction_on_the_target_instance_does_not_keep_the_primary_down() {
 
 /// With the configuration where Debian has it. A row that differs is found, and is gone with the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes about two minutes: make test-long"]
 async fn rollback_is_possible_again_after_a_failover() {
     let mut options = Options {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),

@@ -86,6 +86,7 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes about two minutes: make test-long"]
 async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
     let addresses = Addresses::take(3);
     let Some((mut cluster, operator)) = with_volumes(&addresses, 13, 15) else {

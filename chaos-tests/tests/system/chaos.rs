@@ -396,7 +396,8 @@ async fn a_blocked_client_is_reported(production: &Production) {
     sql(primary, "billing", block).await;
     let application = Application::start(production);
     // Two of the application's clients use this database.
-    let are_blocked = "count(DISTINCT substr(query, 1, 27)) = 2 FROM pg_stat_activity WHERE datname = 'billing' AND wait_event = 'PgSleep'";
+    let are_blocked = "count(DISTINCT split_part(query, ',', 1)) = 2 FROM pg_stat_activity \
+                       WHERE datname = 'billing' AND wait_event = 'PgSleep'";
     primary
         .until(
             "blocked clients",

@@ -35,16 +35,19 @@ fn the_installation_guide_and_the_runbook_work_as_printed() {
 }
 
 #[test]
+#[ignore = "takes over a minute: make test-long"]
 fn machines_whose_own_name_is_a_loopback_address_form_a_cluster() {
     run("ordinary.sh", &["names"]);
 }
 
 #[test]
+#[ignore = "takes over a minute: make test-long"]
 fn machines_with_only_ipv6_and_red_hats_directories_form_a_cluster() {
     run("ordinary.sh", &["ipv6"]);
 }
 
 #[test]
+#[ignore = "takes over a minute: make test-long"]
 fn a_migration_from_patroni_keeps_the_virtual_ip_of_vip_manager() {
     let tools = ["patroni", "etcd", "vip-manager", "curl"];
     if tools.iter().all(|tool| program(tool).is_some()) {
