@@ -2,7 +2,7 @@
 //!
 //! Crash recovery makes the transactions visible that were waiting for a standby. A failover could still lose them.
 
-use crate::{GetConfigOption, GetFlushRecPtr, Pointer, ProcessInterrupts, refuse};
+use crate::{GetConfigOption, GetFlushRecPtr, Pointer, ProcessInterrupts, major_version, refuse};
 use core::ffi::{CStr, c_int, c_long};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI32, Ordering::SeqCst};
@@ -69,7 +69,8 @@ pub(crate) unsafe fn await_standby() {
         for _ in 0..STEPS {
             if !is_on(c"matriarch.hold_logins")
                 || is_on(c"matriarch.early_login")
-                || am_walsender
+                // Up to version 14 a standby's connection gets here too. Later, a WAL sender does only before it runs SQL.
+                || (am_walsender && major_version() < 15)
                 || RecoveryInProgress()
                 || is_replicated(*position.get_or_insert_with(|| GetFlushRecPtr(null_mut())))
             {

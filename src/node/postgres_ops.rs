@@ -334,13 +334,16 @@ impl PostgresOps {
             tracing::info!("keeping {name} at {value} until it is lowered on the primary");
         }
         // Its monitor repeats this, and reports a failure.
-        if let Some(hold) = &self.commit_hold
-            && let Err(why) = hold.install(LibraryTrial::Start(&effective.parameters)).await
-        {
-            tracing::debug!("could not install the library of the commit hold: {why}");
+        let mut preload = None;
+        if let Some(hold) = &self.commit_hold {
+            match hold.install(LibraryTrial::Start(&effective.parameters)).await {
+                Ok(()) => preload = hold.preload(),
+                Err(why) => tracing::debug!("could not install the library of the commit hold: {why}"),
+            }
         }
         effective.command_line.extend(self.fixed.iter().cloned());
-        let spec = postmaster.start_spec(&effective.command_line);
+        let mut spec = postmaster.start_spec(&effective.command_line);
+        spec.env.extend(preload);
         let spec = self
             .start_error
             .keep(spec, postmaster, &self.guard, !self.fixed.is_empty());

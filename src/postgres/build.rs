@@ -1,10 +1,9 @@
-//! The build script: compiles the library of `src/hold`, which `commit_hold` embeds. It is the same in every profile.
+//! The build script: compiles the libraries of `src/hold`, which `commit_hold` embeds. They are the same in every profile.
 
 use std::env::var;
 use std::error::Error;
 use std::process::Command;
 
-const SOURCE: &str = "../hold/lib.rs";
 /// Only link-time optimization removes the references of `core` to the unwinder. The library is shared even if the daemon is static.
 const OPTIONS: [&str; 6] = [
     "lto",
@@ -17,11 +16,17 @@ const OPTIONS: [&str; 6] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=../hold");
+    compile("../hold/lib.rs", "matriarch_hold")?;
+    compile("../hold/preload.rs", "matriarch_preload")
+}
+
+fn compile(source: &str, name: &str) -> Result<(), Box<dyn Error>> {
     let mut rustc = Command::new(var("RUSTC")?);
     rustc
         .args([
-            SOURCE,
-            "--crate-name=matriarch_hold",
+            source,
+            "--crate-name",
+            name,
             "--crate-type=cdylib",
             "--edition=2024",
         ])
@@ -31,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         rustc.arg(format!("-Clinker={linker}"));
     }
     if !rustc.status()?.success() {
-        return Err(format!("could not compile {SOURCE}").into());
+        return Err(format!("could not compile {source}").into());
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   postgresql.conf --include_if_exists--> <dir>/matriarch_hold.conf --session_preload_libraries--> <dir>/matriarch_hold.so
 //!                                                                    --dynamic_library_path------> <dir>/matriarch_hold.d
+//!   the postmaster's LD_PRELOAD --> <dir>/matriarch_preload.so --on a replication connection--> <dir>/matriarch_hold.so
 //! ```
 //!
 //! A library that cannot be loaded fails every login. So only the settings file beside the library names it, and only after a trial with
@@ -21,7 +22,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libmatriarch_hold.so"));
 const LIBRARY_FILE: &str = "matriarch_hold.so";
-/// Its name during a trial.
+const PRELOAD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libmatriarch_preload.so"));
+const PRELOAD_FILE: &str = "matriarch_preload.so";
+/// What the second library maps into a replication connection whose settings exclude the first.
+const UNCOVERED_MARK: &str = "memfd:matriarch_uncovered";
+/// The name of the first library during a trial.
 const STAGED_FILE: &str = "matriarch_hold.new.so";
 /// The directory of a copy that subscriptions load. A link would not do: PostgreSQL initializes a file only once.
 const STAND_IN_DIR: &str = "matriarch_hold.d";
@@ -93,9 +98,25 @@ impl CommitHold {
     /// Whether PostgreSQL's user can map the library, and it is this release's; blocking.
     pub fn is_intact(&self) -> bool {
         let _as_owner = files::as_owner();
-        let is_same =
-            |file: PathBuf| file.is_file() && std::fs::read(file).is_ok_and(|bytes| bytes == LIBRARY);
-        is_same(self.dir.join(LIBRARY_FILE)) && is_same(self.stand_in()) && !is_noexec(&self.dir)
+        let has = |file: PathBuf, wanted: &[u8]| {
+            file.is_file() && std::fs::read(file).is_ok_and(|bytes| bytes == wanted)
+        };
+        has(self.dir.join(LIBRARY_FILE), LIBRARY)
+            && has(self.stand_in(), LIBRARY)
+            && has(self.dir.join(PRELOAD_FILE), PRELOAD)
+            && !is_noexec(&self.dir)
+    }
+
+    /// The environment variable with which a postmaster covers replication connections, after [`Self::install`] has succeeded. `None` if
+    /// its version does that by itself, or the variable cannot name the file.
+    pub fn preload(&self) -> Option<(String, String)> {
+        const VARIABLE: &str = "LD_PRELOAD";
+        let ours = self.dir.join(PRELOAD_FILE).into_os_string().into_string().ok()?;
+        if self.postgres.version().major < 15 || !ours.starts_with('/') || ours.contains([' ', ':', '$']) {
+            return None;
+        }
+        let list = std::env::var(VARIABLE).map_or(ours.clone(), |theirs| format!("{ours}:{theirs}"));
+        Some((VARIABLE.to_owned(), list))
     }
 
     fn stand_in(&self) -> PathBuf {
@@ -137,6 +158,7 @@ impl CommitHold {
             self.blocking(move |hold| {
                 files::make_private_dir(&hold.dir.join(STAND_IN_DIR), hold.postgres.owner())?;
                 files::replace(&hold.stand_in(), LIBRARY, hold.postgres.owner())?;
+                files::replace(&hold.dir.join(PRELOAD_FILE), PRELOAD, hold.postgres.owner())?;
                 files::rename(&staged, &hold.dir.join(LIBRARY_FILE))
             })
             .await?;
@@ -267,9 +289,23 @@ impl CommitHold {
     }
 }
 
-/// Whether a backend, or a subscription's worker, has loaded the library, also one that has since been replaced. `None` if it has exited,
+/// How a process gets the library.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
+pub(crate) enum BackendKind {
+    /// At its login.
+    #[serde(rename = "client backend")]
+    Client,
+    /// Before its first SQL statement, if its postmaster has the second library.
+    #[serde(rename = "walsender")]
+    Replication,
+    /// When it connects to the publisher of its subscription.
+    #[serde(other)]
+    Worker,
+}
+
+/// Whether a process has loaded the library, also one that has since been replaced. `None` if it has exited,
 /// or has yet to load one. Blocking.
-pub(crate) fn is_loaded_by(pid: i32, is_worker: bool) -> Result<Option<bool>, PostgresError> {
+pub(crate) fn is_loaded_by(pid: i32, kind: BackendKind) -> Result<Option<bool>, PostgresError> {
     // Root may lack CAP_SYS_PTRACE.
     let _as_owner = files::as_owner();
     let process = Process::of(pid);
@@ -279,10 +315,16 @@ pub(crate) fn is_loaded_by(pid: i32, is_worker: bool) -> Result<Option<bool>, Po
     else {
         return Ok(None);
     };
-    Ok(if is_worker {
-        maps.contains(STAND_IN_FILE).then(|| maps.contains(STAND_IN_DIR))
-    } else {
-        (!maps.is_empty()).then(|| maps.contains(LIBRARY_FILE))
+    Ok(match kind {
+        _ if maps.is_empty() => None,
+        BackendKind::Client => Some(maps.contains(LIBRARY_FILE)),
+        BackendKind::Replication => {
+            // With the second library, that is decided at the first SQL statement.
+            let is_undecided = maps.contains(PRELOAD_FILE) && !maps.contains(UNCOVERED_MARK);
+            let is_loaded = maps.contains(LIBRARY_FILE);
+            (is_loaded || !is_undecided).then_some(is_loaded)
+        }
+        BackendKind::Worker => maps.contains(STAND_IN_FILE).then(|| maps.contains(STAND_IN_DIR)),
     })
 }
 

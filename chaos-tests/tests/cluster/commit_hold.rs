@@ -2,9 +2,13 @@
 
 use crate::RETURN_S;
 use crate::health::await_status;
+use matriarch_chaos::addresses::POSTGRES_PORT;
+use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Node, Options, STARTUP_S, TestCluster, generated, plain, processes};
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Duration;
+use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{CancelToken, Client, Config, Error, NoTls};
@@ -115,10 +119,30 @@ impl Waiting {
     }
 }
 
+/// Starts psql with a statement on a replication connection, which tokio-postgres cannot open.
+fn on_a_replication_connection(node: &Node, options: &str, statement: &str) -> Child {
+    let address = format!(
+        "host={} port={POSTGRES_PORT} user=postgres password={PASSWORD} replication=database application_name=sender",
+        node.ip
+    );
+    let mut psql = Command::new(plain::bin_dir().join("psql"));
+    psql.args(["-Xqc", statement, &address]).stderr(Stdio::piped());
+    psql.env("PGOPTIONS", options).kill_on_drop(true).spawn().unwrap()
+}
+
+async fn cancel_on_a_replication_connection(cluster: &TestCluster, node: &Node) -> Child {
+    let psql = on_a_replication_connection(node, "", "INSERT INTO t VALUES (50)");
+    let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = 'sender' AND wait_event = 'SyncRep'";
+    let is_sent = async || node.postgres.sql(cancel).await.unwrap() == "t";
+    cluster
+        .until("the sender's commit waits", RETURN_S, is_sent)
+        .await;
+    psql
+}
+
 fn through_proxy(node: &Node) -> Config {
-    let password = matriarch_chaos::node_file::PASSWORD;
     format!(
-        "host={} port={PROXY_PORT} user=postgres password={password}",
+        "host={} port={PROXY_PORT} user=postgres password={PASSWORD}",
         node.ip
     )
     .parse()
@@ -180,6 +204,8 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
         waiting.signal(node, "pg_cancel_backend").await;
     }
 
+    let mut sender = cancel_on_a_replication_connection(&cluster, node).await;
+
     let insert = "INSERT INTO more VALUES (0)";
     let terminated = Waiting::start(&cluster, primary, &direct, "", insert).await;
     terminated.signal(node, "pg_terminate_backend").await;
@@ -235,9 +261,15 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
             waiting.text
         );
     }
+    assert_eq!(
+        sender.try_wait().unwrap(),
+        None,
+        "a replication connection has a response"
+    );
     assert_eq!(cluster.sql("SELECT count(*) FROM t").await, "0");
 
     receivers.into_iter().for_each(processes::thaw);
+    assert!(sender.wait().await.unwrap().success());
     for waiting in held.split_off(COMMITS.len()) {
         let text = waiting.text.clone();
         assert_eq!(
@@ -251,14 +283,39 @@ async fn a_canceled_commit_keeps_waiting_for_a_standby() {
         assert_eq!(waiting.outcome().await, Ok(()), "{text}");
     }
     let rows = cluster.sql("SELECT array_agg(id ORDER BY id) FROM t").await;
-    assert_eq!(rows, "{1,2,3,4,5,6,7,11,100}");
+    assert_eq!(rows, "{1,2,3,4,5,6,7,11,50,100}");
     assert_eq!(
         cluster.sql("SELECT array_agg(gid) FROM pg_prepared_xacts").await,
         "{late}"
     );
 
+    a_replication_connection_without_the_library_is_reported(&cluster, primary).await;
     cancels_at_any_moment_are_reported_truthfully(&cluster, &direct).await;
     a_restart_shows_no_row_before_a_standby_has_it(&mut cluster, primary).await;
+}
+
+async fn a_replication_connection_without_the_library_is_reported(cluster: &TestCluster, primary: usize) {
+    let sleep = |(options, seconds)| {
+        on_a_replication_connection(
+            &cluster.nodes[primary],
+            options,
+            &format!("SELECT pg_sleep({seconds})"),
+        )
+    };
+    let _senders = [("", 600), (WITHOUT_HOLD, 601)].map(sleep);
+    let uncovered = "SELECT pid FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(601)'";
+    let find = async || Some(cluster.sql(uncovered).await).filter(|pid| !pid.is_empty());
+    let pid = cluster.find("its process", RETURN_S, find).await;
+    await_status(
+        cluster,
+        primary,
+        1,
+        &format!("began without the commit hold: 1 (PID {pid})"),
+    )
+    .await;
+    cluster
+        .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'sender'")
+        .await;
 }
 
 /// Crash recovery makes a waiting commit visible.
@@ -280,8 +337,15 @@ async fn a_restart_shows_no_row_before_a_standby_has_it(cluster: &mut TestCluste
             cluster.nodes[primary].start();
         }
     }
+    let sender = on_a_replication_connection(&cluster.nodes[primary], "", ROW);
     let refusal = direct.connect(NoTls).await.map(drop).unwrap_err();
     assert_eq!(refusal.code(), Some(&SqlState::CANNOT_CONNECT_NOW));
+    let errors = String::from_utf8(sender.wait_with_output().await.unwrap().stderr).unwrap();
+    assert_eq!(
+        errors.contains("the primary has restarted"),
+        plain::major() >= 15,
+        "{errors}"
+    );
     let operator = connect(direct.clone().options("-c matriarch.early_login=on")).await;
     operator.query_one(ROW, &[]).await.unwrap();
 

@@ -1,7 +1,7 @@
 //! Finds the sessions that have not loaded the library of the commit hold, and the settings that keep new ones from loading it.
 
 use super::IS_OURS;
-use crate::commit_hold::is_loaded_by;
+use crate::commit_hold::{BackendKind, is_loaded_by};
 use crate::{PostgresError, Session, files};
 use matriarch_core::cluster::UncoveredSessions;
 use serde::Deserialize;
@@ -17,11 +17,14 @@ ORDER BY 1 LIMIT 5";
 /// The workers that apply a subscription, and are not exempt.
 const WORKERS: &str = "SELECT w.pid FROM pg_stat_get_subscription(NULL) w JOIN pg_subscription s ON s.oid = subid \
     WHERE relid IS NULL AND lower(subsynccommit COLLATE \"C\") <> 'local'";
+/// The replication connections that can run SQL. One that streams cannot, and one that has just logged in may have yet to load its libraries.
+const SENDERS: &str = "SELECT pid FROM pg_stat_get_wal_senders() w JOIN pg_stat_get_activity(NULL) a USING (pid) \
+    WHERE w.state = 'startup' AND datid IS NOT NULL AND backend_start < now() - interval '1 s'";
 /// The most process IDs that are reported.
 const MAX_PIDS: usize = 5;
 
-/// A backend's process ID and start time, and whether it is the worker of a subscription.
-type Backend = (i32, String, bool);
+/// A backend's process ID, start time and kind.
+type Backend = (i32, String, BackendKind);
 
 #[derive(Deserialize)]
 struct Found {
@@ -39,9 +42,9 @@ impl Coverage {
         // A backend has no state until it has loaded its libraries. pgBackRest gets the settings of our sessions, but names itself.
         let sql = format!(
             "SELECT json_build_object('overrides', ARRAY({OVERRIDES}), 'backends', ARRAY(\
-             SELECT json_build_array(pid, backend_start, backend_type <> 'client backend') FROM pg_stat_get_activity(NULL) \
-             WHERE pid IN ({WORKERS}) OR backend_type = 'client backend' AND state <> 'starting' AND NOT {IS_OURS} \
-             AND NOT (application_name LIKE 'pgBackRest%' AND pg_get_userbyid(usesysid) = session_user)))"
+             SELECT json_build_array(pid, backend_start, backend_type) FROM pg_stat_get_activity(NULL) \
+             WHERE pid IN ({WORKERS}) OR (backend_type = 'client backend' OR pid IN ({SENDERS})) AND state <> 'starting' \
+             AND NOT {IS_OURS} AND NOT (application_name LIKE 'pgBackRest%' AND pg_get_userbyid(usesysid) = session_user)))"
         );
         let found: Found = session.measure("list its sessions", &sql).await?;
         let known = std::mem::take(&mut self.0);
@@ -70,7 +73,7 @@ impl Coverage {
         let uncovered = self
             .0
             .iter()
-            .filter(|((.., is_worker), is_loaded)| *is_worker && !**is_loaded);
+            .filter(|((.., kind), is_loaded)| *kind == BackendKind::Worker && !**is_loaded);
         let pids = Vec::from_iter(uncovered.map(|((pid, ..), _)| pid.to_string()));
         if pids.is_empty() {
             return Ok(Vec::new());
