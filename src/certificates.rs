@@ -433,10 +433,9 @@ impl CertificateWatch {
             }
             // After a failure the files that were known last stay in use.
             let valid_ms = match found {
-                Ok(Ok(found)) => {
-                    if !found.is_empty() || settings.postmaster.is_some() {
-                        (server, has_server) = (found, true);
-                    }
+                Ok(Ok(found)) if found.is_empty() && settings.postmaster.is_none() => READ_MS,
+                Ok(Ok(found)) if !found.is_empty() || self.declines_tls().await => {
+                    (server, has_server) = (found, true);
                     READ_MS
                 }
                 _ => RETRY_MS,
@@ -456,6 +455,14 @@ impl CertificateWatch {
             changes.know(versions(&current, &server));
             let look = || changes.look(versions(&current, &server));
             self.await_reason(&mut config, &settings, valid_ms, look).await;
+        }
+    }
+
+    /// Only the running server can show that TLS is off: its configuration files may be missing or damaged.
+    async fn declines_tls(&self) -> bool {
+        match &self.postgres {
+            Some(postgres) => postgres::declines_tls(postgres.setup()).await,
+            None => true,
         }
     }
 

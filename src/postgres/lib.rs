@@ -106,6 +106,7 @@ pub use sql::coverage::Coverage;
 pub use sql::databases::OpenDatabase;
 pub use sql::drill::DrillSetup;
 pub use sql::measure::{Activity, ConfigurationFiles};
+pub use sql::routes::{declines_tls, request_tls};
 pub use sql::session::Session;
 pub use upgrade::{
     Assembly, Begin, ChangedCollation, Collations, Database, Difference, NAME as UPGRADE_NAME, Obstacles,

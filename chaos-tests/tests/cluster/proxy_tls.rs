@@ -29,10 +29,13 @@ async fn the_proxy_offers_tls_whatever_happens_to_the_files_of_its_server() {
 
     // In a pause the server stays stopped. pg_rewind truncates every file, and fills it much later.
     node.command("pause --wait").await;
-    matriarch_chaos::plain::stop(&node.data_dir());
-    std::fs::write(node.data_dir().join("postgresql.conf"), "").unwrap();
+    std::fs::remove_file(node.data_dir().join("postgresql.conf")).unwrap();
     // The daemon reads the files within 10 s.
     let declines = async || response(&cluster.nodes[0]).await != Some(b'S');
+    assert!(!cluster.holds_within(12, declines).await, "while the server runs");
+    matriarch_chaos::plain::stop(&node.data_dir());
+    std::fs::write(node.data_dir().join("postgresql.conf"), "").unwrap();
+    matriarch_chaos::cluster::chown_to_postgres(&node.data_dir().join("postgresql.conf"));
     assert!(!cluster.holds_within(12, declines).await);
 
     // The operator can still turn it off.

@@ -163,8 +163,7 @@ impl Route {
         let Some(mut tls) = tls else {
             return startup.log_in(stream).await;
         };
-        stream.write_all(&SSL_REQUEST).await?;
-        match stream.read_u8().await? {
+        match request_tls(&mut stream).await? {
             b'S' => {
                 let Ok(tls) = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &self.host);
                 let stream = tls.connect(stream).await?;
@@ -176,6 +175,24 @@ impl Route {
             _ => Err("the server could not start a process".to_owned().into()),
         }
     }
+}
+
+/// Asks a server or a proxy for TLS, and returns its response: `S` for yes, `N` for no.
+///
+/// # Errors
+/// The connection has ended.
+pub async fn request_tls(stream: &mut TcpStream) -> io::Result<u8> {
+    stream.write_all(&SSL_REQUEST).await?;
+    stream.read_u8().await
+}
+
+/// Whether the running local server is known to decline TLS.
+pub async fn declines_tls(setup: &Setup) -> bool {
+    let Some(host) = hosts(setup).into_iter().find(|host| !host.starts_with('/')) else {
+        return true;
+    };
+    let ask = async { request_tls(&mut TcpStream::connect((host, setup.port)).await?).await };
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, ask).await, Ok(Ok(b'N')))
 }
 
 /// The Unix socket of a server.
