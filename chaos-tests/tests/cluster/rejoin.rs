@@ -113,9 +113,11 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
     let logs = |node: usize| cluster.nodes[node].data_dir().join("log");
     let own_logs = logs(old);
     for (node, own) in [(old, "old.log"), (new, "new.log")] {
-        std::fs::create_dir(logs(node)).unwrap();
-        chown_to_postgres(&logs(node));
-        for name in ["both.log", own] {
+        for dir in [logs(node), logs(node).join("audit")] {
+            std::fs::create_dir(&dir).unwrap();
+            chown_to_postgres(&dir);
+        }
+        for name in ["both.log", "audit/both.log", own] {
             std::fs::write(logs(node).join(name), own).unwrap();
             chown_to_postgres(&logs(node).join(name));
         }
@@ -138,8 +140,8 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
     crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
     let read = |name| std::fs::read_to_string(own_logs.join(name)).unwrap_or_default();
     assert_eq!(
-        ["old.log", "both.log", "new.log"].map(read),
-        ["old.log", "old.log", ""]
+        ["old.log", "both.log", "audit/both.log", "new.log"].map(read),
+        ["old.log", "old.log", "old.log", ""]
     );
     assert_eq!(
         cluster.await_converged(RETURN_S).await,

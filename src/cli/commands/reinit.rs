@@ -14,8 +14,9 @@ use tokio::time::sleep;
 
 /// Interval between two checks of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A member's state while it copies the data.
+/// A member's states while it copies the data and replays its WAL. A server that cannot start leaves them.
 const COPYING: &str = "creating replica";
+const WORKING: [&str; 2] = [COPYING, "starting"];
 
 /// Number of checks after which a member that neither copies nor runs counts as failed.
 const IDLE_POLLS: u32 = 5;
@@ -173,7 +174,7 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
                     let line = format!("Reinitialize is completed on: {}", member.name);
                     spinner.suspend(|| console.say(&line))?;
                 }
-                Ok(state) if state != COPYING && idle + 1 >= IDLE_POLLS => {
+                Ok(state) if !WORKING.contains(&state) && idle + 1 >= IDLE_POLLS => {
                     let line = format!(
                         "Failed: reinitialize for member {}, current state: {state}",
                         member.name
@@ -181,14 +182,14 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
                     spinner.suspend(|| console.say(&line))?;
                     succeeded = false;
                 }
-                Ok(state) if state != COPYING => left.push((member, idle + 1)),
-                Ok(_) => {
+                Ok(state) if !WORKING.contains(&state) => left.push((member, idle + 1)),
+                Ok(state) => {
                     if console.is_terminal
                         && let Some(activity) = activity(cluster, &member).await
                     {
                         spinner.show(&format!("{}: {activity}", member.name));
                     }
-                    left.push((member, 0));
+                    left.push((member, if state == COPYING { 0 } else { idle }));
                 }
                 // Unreachable for a moment.
                 Err(_) => left.push((member, 0)),

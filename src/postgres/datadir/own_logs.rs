@@ -54,7 +54,8 @@ impl OwnLogs {
             }
         }
         for (path, bytes) in self.kept.into_iter().rev() {
-            if let Some(dir) = path.parent().filter(|dir| !files::exists(dir)) {
+            let missing = Vec::from_iter(path.ancestors().skip(1).take_while(|dir| !files::exists(dir)));
+            for dir in missing.into_iter().rev() {
                 files::make_private_dir(dir, owner)?;
             }
             if !files::try_exists(&path)? {
@@ -68,7 +69,8 @@ impl OwnLogs {
 /// The log files, and when each was last written. Links are not followed.
 fn list(data_dir: &Path) -> Result<BTreeMap<PathBuf, SystemTime>, PostgresError> {
     let mut found = BTreeMap::new();
-    for dir in DIRS.map(|name| data_dir.join(name)) {
+    let mut dirs = Vec::from(DIRS.map(|name| data_dir.join(name)));
+    while let Some(dir) = dirs.pop() {
         if !fs::symlink_metadata(&dir).is_ok_and(|meta| meta.is_dir()) {
             continue;
         }
@@ -79,6 +81,8 @@ fn list(data_dir: &Path) -> Result<BTreeMap<PathBuf, SystemTime>, PostgresError>
                 && let Ok(at) = meta.modified()
             {
                 found.insert(path, at);
+            } else {
+                dirs.push(path);
             }
         }
     }
