@@ -19,7 +19,8 @@
 //! `node::driver` and `leader::driver` carry the actions out. The simulator drives the same state machines.
 //!
 //! The node consists of parts with private state, such as its `copy` of the data. `core::node::pass` calls them in a stated order, and
-//! each sees the others through a `Situation`, whose `Policy` says what a pause or an adoption permits.
+//! each sees the others through a `Situation`, whose `Policy` says what a pause or an adoption permits; the `SitePolicy` does so
+//! for a standby cluster.
 //!
 //! # Three paths through the code
 //!

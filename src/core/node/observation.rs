@@ -358,10 +358,8 @@ impl Observation {
             .holder_report()
             .and_then(|(aged, ..)| aged.report.monitoring.repository.as_ref());
         let is_usable = status.is_some_and(|status| status.last.is_some() && status.error.is_none());
-        // A standby that replays older WAL must start with as many workers as the former primary had.
         self.has_repository()
-            && !self.settings.isolated
-            && !self.state.primacy.is_standby()
+            && self.site_policy().uses_backups
             && (is_usable || self.settings.backup_suspended.is_some() && !self.settings.is_detached())
     }
 

@@ -4,7 +4,7 @@ use super::copy::ReportedEnd;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{
-    Endpoint, Epoch, Incarnation, MemberHosts, MemberName, Promise, Quorum, State, SyncMode, SyncProof,
+    Endpoint, Epoch, Incarnation, MemberHosts, MemberName, Promise, Quorum, State, SyncProof,
 };
 use crate::decide::sync;
 use crate::node::ledger::LedgerRecord;
@@ -250,15 +250,7 @@ fn alias(observed: &Observation, copy: Option<Incarnation>) -> Option<String> {
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is
 /// promoted by accident it acknowledges nothing, and if it is promoted properly its backends already wait.
 fn names(observed: &Observation) -> Option<String> {
-    let configured = match &observed.settings.standby_cluster {
-        Some(standby) => standby.synchronous,
-        None => observed.settings.synchronous_mode != SyncMode::Off,
-    };
-    // The members of a standby cluster prepare for its promotion in the same way. In strict mode, commits wait for the first quorum.
-    let settings = &observed.settings;
-    let is_strict = settings.synchronous_mode_strict && settings.standby_cluster.is_none();
-    let is_prepared = configured && (is_strict || observed.state.primacy.is_standby());
-    if !observed.state.sync.is_on() && !is_prepared {
+    if !observed.state.sync.is_on() && !observed.site_policy().waits_from_promotion {
         return None;
     }
     let is_own = |quorum: &&Quorum| observed.is_holder() && quorum.primary == observed.config.name;

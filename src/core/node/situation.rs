@@ -2,7 +2,7 @@
 
 use super::ledger::LedgerRecord;
 use super::observation::Observation;
-use crate::cluster::{Epoch, WalStatus};
+use crate::cluster::{Epoch, SyncMode, WalStatus};
 use crate::decide::duty::Process;
 use std::sync::Arc;
 
@@ -59,6 +59,40 @@ pub(super) struct Policy {
     pub(super) may_intervene: bool,
     /// Whether it may start a stopped server, and rewind or replace its data.
     pub(super) may_change_data: bool,
+}
+
+/// What it means for a member whether its cluster is a standby cluster. Rules read this instead of testing for one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SitePolicy {
+    /// Whether users' slots are kept and copied. No consumer uses those of a standby cluster, and nothing would ever advance them.
+    pub(super) keeps_slots: bool,
+    /// Whether the holder is a primary, which writes the WAL, reports the oldest that it has, and is always a source for a rewind. A standby
+    /// leader only passes on that of another cluster.
+    pub(super) has_primary: bool,
+    /// Whether members may restore this cluster's backups. A standby that replays older WAL must start with as many workers as the former
+    /// primary had.
+    pub(super) uses_backups: bool,
+    /// Whether a standby lists a synchronous standby before the first quorum is agreed, so that its commits wait once it is promoted.
+    pub(super) waits_from_promotion: bool,
+}
+
+impl Observation {
+    pub(super) fn site_policy(&self) -> SitePolicy {
+        let settings = &self.settings;
+        let is_standby = self.state.primacy.is_standby();
+        SitePolicy {
+            keeps_slots: !is_standby,
+            has_primary: !is_standby,
+            uses_backups: !is_standby && !settings.isolated,
+            waits_from_promotion: match &settings.standby_cluster {
+                Some(standby) => standby.synchronous && is_standby,
+                None => {
+                    settings.synchronous_mode != SyncMode::Off
+                        && (settings.synchronous_mode_strict || is_standby)
+                }
+            },
+        }
+    }
 }
 
 impl Policy {

@@ -355,7 +355,7 @@ impl SlotKeeper {
             // Version 0.10.0 does not report physical slots.
             asks_primary: !reported.is_empty()
                 || primary_report(observed).is_some_and(|it| it.physical_slots.is_none()),
-            is_in_primary_cluster: !observed.state.primacy.is_standby(),
+            is_in_primary_cluster: observed.site_policy().keeps_slots,
             copies_physical: may_lead(observed),
             copies_logical: !is_apart(observed),
             is_wal_logical: observed
@@ -552,7 +552,7 @@ impl SlotKeeper {
             .into_iter()
             .flat_map(|report| report.logical_slots.keys());
         let is_copied = |name: &String| !is_internal_slot(name) && !self.logical.exempt.contains(name);
-        let is_standby = !observed.is_holder() && !observed.state.primacy.is_standby();
+        let is_standby = !observed.is_holder() && observed.site_policy().keeps_slots;
         let has_copies = is_standby && own.chain(theirs).any(is_copied);
         let has_synced = observed
             .probe()
@@ -704,14 +704,14 @@ fn may_lead(observed: &Observation) -> bool {
         .state
         .member(&observed.config.name)
         .is_some_and(is_promotable)
-        && !observed.state.primacy.is_standby()
+        && observed.site_policy().keeps_slots
 }
 
 /// Whether this node always streams from a primary. The tag counts, not the present source: a change between PostgreSQL's copies of
 /// slots and ours costs a restart.
 fn is_direct(observed: &Observation) -> bool {
     let tags = &observed.config.tags;
-    tags.replicatefrom.is_none() && !tags.nostream && !observed.state.primacy.is_standby()
+    tags.replicatefrom.is_none() && !tags.nostream && observed.site_policy().has_primary
 }
 
 /// Whether this standby follows one that follows by the archive alone, and so tells the primary of no catalog rows that it needs.
@@ -738,8 +738,7 @@ fn primary_until(observed: &Observation, ledger: &LedgerRecord) -> Option<Lsn> {
 /// The permanent slots that belong on this server: on a standby only where it may be promoted, and not the one that it uses itself.
 fn permanent(observed: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let me = &observed.config.name;
-    // No consumer uses the slots of a standby cluster, and nothing would ever advance them.
-    if observed.state.primacy.is_standby() || (!is_primary && !may_lead(observed)) {
+    if !observed.site_policy().keeps_slots || (!is_primary && !may_lead(observed)) {
         return BTreeMap::new();
     }
     let own = slot_name(me.as_str());

@@ -114,7 +114,7 @@ impl DataCopy {
             && observed.was_primary()
             && is_same_data
             && state.is_confirmed()
-            && !state.primacy.is_standby()
+            && observed.site_policy().has_primary
         {
             out.record(|ledger| ledger.used = ledger.used.max(epoch));
         }

@@ -78,7 +78,7 @@ impl DataCopy {
             .is_some_and(|(_, oldest)| has < Some(oldest));
         // The primary's oldest WAL says nothing about a standby that is the source.
         let may_be_removed =
-            is_removed || observed.cascade_source().is_some() || observed.state.primacy.is_standby();
+            is_removed || observed.cascade_source().is_some() || !observed.site_policy().has_primary;
         if may_be_removed && self.stall.ms(observed.now) >= REMOVED_MS {
             return true;
         }

@@ -288,7 +288,7 @@ impl DataCopy {
         }
         let effective = &observed.effective;
         let (from, has_source) = match rewind_source(observed) {
-            _ if !observed.state.primacy.is_standby() => (observed.primary_endpoint(true), true),
+            _ if observed.site_policy().has_primary => (observed.primary_endpoint(true), true),
             None | Some((_, RewindSource::Unusable)) => (None, false),
             Some((endpoint, source)) => ((source == RewindSource::Ready).then_some(endpoint), true),
         };
