@@ -528,6 +528,7 @@ async fn live(
     let clients = config.vip.as_ref().map(|vip| vip::Clients {
         address: vip.address,
         me: config.name.clone(),
+        dir: config.raft.data_dir.clone(),
         group: group.clone(),
         state: state_rx.clone(),
         hold: hold_rx.clone(),

@@ -65,6 +65,9 @@ pub struct ProxyOptions {
     /// The virtual IP, whichever node has it.
     #[serde(default)]
     pub virtual_ip: Option<std::net::IpAddr>,
+    /// Whether this node's PgBouncer does not work.
+    #[serde(default)]
+    pub is_pooler_down: bool,
 }
 
 /// What the proxy needs to evaluate a server's pg_hba.conf, and cannot ask that server.

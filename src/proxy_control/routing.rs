@@ -94,6 +94,8 @@ pub(super) fn options(
         move_sessions: section.move_sessions,
         leaving: local.leaving,
         virtual_ip: local.virtual_ip,
+        is_pooler_down: facts.and_then(|facts| facts.report.monitoring.pgbouncer.as_ref()?.is_up)
+            == Some(false),
     }
 }
 

@@ -3,4 +3,5 @@
 pub mod connections;
 pub mod handshakes;
 mod netlink;
+pub mod responses;
 pub mod segments;

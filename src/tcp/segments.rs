@@ -10,8 +10,9 @@ use tokio::net::UdpSocket;
 /// The offset of the flags in a TCP header, and two of them.
 pub(super) const FLAGS: usize = 13;
 pub(super) const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
-const TCP: u8 = 6;
+pub(super) const RST: u8 = 0x04;
+pub(super) const ACK: u8 = 0x10;
+pub(super) const TCP: u8 = 6;
 /// The longest IPv4 header, and the ports.
 const CAPTURED: usize = 64;
 /// Segments for hosts that do not answer ARP stay in the send buffer for seconds, and must not delay the others.
@@ -37,9 +38,6 @@ impl Segments {
             Type::RAW.nonblocking(),
             Some(Protocol::TCP),
         )?;
-        let step = |code: u32, if_true, if_false, operand: usize| {
-            SockFilter::new(code as u16, if_true, if_false, operand as u32)
-        };
         socket.attach_filter(&[
             // Only an IPv4 packet comes with its header.
             match address {
@@ -84,11 +82,33 @@ impl Segments {
     /// # Errors
     /// There is no route to the client, or no room for the segment.
     pub fn wake(&self, client: Client, attempt: u32) -> io::Result<()> {
+        self.send(client, SYN | ACK, (0, (attempt % 2) << 31))
+    }
+
+    /// Resets the connection of a client that expects this sequence number.
+    ///
+    /// # Errors
+    /// As for [`Self::wake`].
+    pub fn reset(&self, client: Client, sequence: u32) -> io::Result<()> {
+        self.send(client, RST, (sequence, 0))
+    }
+
+    /// The address from which it sends.
+    pub fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    fn send(&self, client: Client, flags: u8, numbers: (u32, u32)) -> io::Result<()> {
         let to = SocketAddr::new(client.ip, 0).into();
         socket2::SockRef::from(&self.socket)
-            .send_to(&syn_ack(self.address, client, (attempt % 2) << 31), &to)
+            .send_to(&segment(self.address, client, flags, numbers), &to)
             .map(drop)
     }
+}
+
+/// One instruction of a socket filter.
+pub(super) fn step(code: u32, if_true: u8, if_false: u8, operand: usize) -> SockFilter {
+    SockFilter::new(code as u16, if_true, if_false, operand as u32)
 }
 
 fn sender(ip: IpAddr, packet: &[u8]) -> Option<Client> {
@@ -105,15 +125,15 @@ fn sender(ip: IpAddr, packet: &[u8]) -> Option<Client> {
     })
 }
 
-fn syn_ack(server: IpAddr, client: Client, acknowledged: u32) -> Vec<u8> {
+fn segment(server: IpAddr, client: Client, flags: u8, (sequence, acknowledged): (u32, u32)) -> Vec<u8> {
     let with = |sum: u16| {
-        // The sequence number is zero. The header has five words, and the window is the largest.
+        // The header has five words, and the window is the largest.
         let fields = [
             &client.server_port.to_be_bytes()[..],
             &client.port.to_be_bytes(),
-            &[0; 4],
+            &sequence.to_be_bytes(),
             &acknowledged.to_be_bytes(),
-            &[5 << 4, SYN | ACK, 0xff, 0xff],
+            &[5 << 4, flags, 0xff, 0xff],
             &sum.to_be_bytes(),
             &[0; 2],
         ];

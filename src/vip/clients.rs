@@ -5,20 +5,23 @@
 use super::Hold;
 use crate::log::WarnOnce;
 use crate::tcp::connections;
+use crate::tcp::responses::Responses;
 use crate::tcp::segments::Segments;
-use matriarch_base::clock;
 use matriarch_base::task::OwnedTask;
+use matriarch_base::{clock, durable};
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{ClientList, Leveled, MemberName, PeerMessage, PeerReply, State};
-use matriarch_core::decide::vip_clients::{Client, KnownClients, MOST};
+use matriarch_core::decide::vip_clients::{Client, KnownClients, MOST, Response};
 use matriarch_raft::Group;
 use matriarch_watch::{Awaited, Latest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The interval at which closed connections leave the list.
 const LIST_EVERY: Duration = Duration::from_secs(1);
@@ -26,8 +29,18 @@ const LIST_EVERY: Duration = Duration::from_secs(1);
 const SEND_EVERY: Duration = Duration::from_millis(2);
 const SEND_DEADLINE: Duration = Duration::from_millis(500);
 /// The pauses after each round of segments, ms. A client may not know the new holder yet, segments get lost, and Linux limits the responses
-/// to one per connection in 0.5 s; older versions also to 1,000 per second in total.
-const ROUNDS_MS: [u64; 12] = [5, 20, 20, 100, 500, 600, 1_000, 1_000, 2_000, 5_000, 10_000, 0];
+/// to one per connection in 0.5 s; older versions also to 1,000 per second in total. The late rounds are for clients that were cut off too.
+const ROUNDS_MS: [u64; 10] = [5, 20, 20, 100, 300, 400, 800, 800, 2_000, 5_000];
+const LATE_ROUND_MS: u64 = 10_000;
+const LATE_ROUNDS: usize = 90;
+/// From this round on, the responses are read for this long. Normally the kernel has reset the clients before.
+const FIRST_READ_ROUND: u32 = 4;
+const READ_RESPONSES: Duration = Duration::from_millis(200);
+/// The name of the file in the Raft directory that keeps the known connections across a restart, and the shortest interval of its writes.
+const FILE: &str = "vip-clients.json";
+const SAVE_EVERY: Duration = Duration::from_secs(2);
+/// More than the longest list takes.
+const FILE_BYTES: u64 = 32 << 20;
 /// So many segments are sent at a time, with a pause of a millisecond.
 const BURST: usize = 256;
 
@@ -40,6 +53,8 @@ pub struct Clients {
     pub address: IpAddr,
     /// This member.
     pub me: MemberName,
+    /// Its Raft directory.
+    pub dir: PathBuf,
     /// Carries the lists.
     pub group: Group,
     /// The agreed state, for its members.
@@ -76,6 +91,67 @@ impl Shared {
     }
 }
 
+/// The connections of all holders, with a copy on disk: after a power failure of all nodes, no member would know them.
+struct Known {
+    clients: KnownClients,
+    to_save: watch::Sender<BTreeSet<Client>>,
+    _saver: OwnedTask,
+}
+
+impl Known {
+    /// Begins with the connections in the file, as if they were this member's own.
+    async fn restore(file: PathBuf, address: IpAddr, me: &MemberName) -> Self {
+        let mut clients = KnownClients::default();
+        let read = async {
+            let mut bytes = Vec::new();
+            tokio::fs::File::open(&file)
+                .await?
+                .take(FILE_BYTES)
+                .read_to_end(&mut bytes)
+                .await?;
+            Ok::<ClientList, std::io::Error>(serde_json::from_slice(&bytes)?)
+        };
+        match read.await {
+            Ok(list) if list.address == address => clients.note(me, true, list.iter(), clock::now()),
+            Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(
+                    "vip: could not read {}: {why}; clients from before the restart are not woken",
+                    file.display()
+                );
+            }
+            _ => {}
+        }
+        let (to_save, changes) = watch::channel(clients.all());
+        Self {
+            clients,
+            to_save,
+            _saver: tokio::spawn(save(file, address, changes)).into(),
+        }
+    }
+
+    fn note(&mut self, holder: &MemberName, is_whole: bool, clients: impl Iterator<Item = Client>) {
+        self.clients.note(holder, is_whole, clients, clock::now());
+        // Whole lists come every second, the others with every connection.
+        if is_whole {
+            let all = self.clients.all();
+            self.to_save
+                .send_if_modified(|saved| std::mem::replace(saved, all) != *saved);
+        }
+    }
+}
+
+async fn save(file: PathBuf, address: IpAddr, mut changes: watch::Receiver<BTreeSet<Client>>) {
+    while changes.changed().await.is_ok() {
+        let list = ClientList::new(address, true, &Vec::from_iter(changes.latest_and_update()));
+        let file = file.clone();
+        // The self-test of the Raft disk reports the cause.
+        if let Ok(Err(why)) = tokio::task::spawn_blocking(move || durable::replace_json(&file, &list)).await {
+            tracing::debug!("could not write {FILE}: {why}");
+        }
+        sleep(SAVE_EVERY).await;
+    }
+}
+
 impl Clients {
     /// Runs for as long as the address is managed.
     pub async fn run(mut self) {
@@ -86,7 +162,7 @@ impl Clients {
             );
         });
         let segments = segments.ok();
-        let mut known = KnownClients::default();
+        let mut known = Known::restore(self.dir.join(FILE), self.address, &self.me).await;
         // In a pause, the address stays when the daemon stops managing it.
         while self.hold.has_changed().is_ok() {
             if self.hold.latest_and_update() == Hold::Here {
@@ -100,17 +176,17 @@ impl Clients {
         }
     }
 
-    fn note(&self, known: &mut KnownClients, holder: &MemberName, list: &ClientList) {
+    fn note(&self, known: &mut Known, holder: &MemberName, list: &ClientList) {
         if list.address == self.address {
-            known.note(holder, list.is_whole, list.iter(), clock::now());
+            known.note(holder, list.is_whole, list.iter());
             self.other_holder.send_replace(());
         }
     }
 
     /// Runs until the address leaves this machine.
-    async fn serve(&mut self, known: &mut KnownClients, segments: Option<&Arc<Segments>>) {
+    async fn serve(&mut self, known: &mut Known, segments: Option<&Arc<Segments>>) {
         let shared = Shared::default();
-        let mut inherited = known.all();
+        let mut inherited = known.clients.all();
         let mut senders = BTreeMap::new();
         let mut waker: Option<OwnedTask> = None;
         let mut listings = tokio::time::interval(LIST_EVERY);
@@ -136,6 +212,7 @@ impl Clients {
                     if let Err(why) = self.list(&shared).await {
                         warning.warn(format!("vip: could not list the connections: {why}"));
                     }
+                    known.note(&self.me, true, shared.lock().list.iter().copied());
                     self.start_senders(&mut senders, &shared);
                 }
                 // In a handover, the former holder reports until this member has announced the address.
@@ -155,17 +232,12 @@ impl Clients {
                 }
             }
         }
-        known.note(&self.me, true, shared.lock().list.iter().copied(), clock::now());
+        known.note(&self.me, true, shared.lock().list.iter().copied());
     }
 
     /// Replaces the list with the kernel's.
     async fn list(&self, shared: &Shared) -> std::io::Result<()> {
-        let open = connections::at_address(self.address).await?;
-        let open = open.iter().map(|one| Client {
-            ip: one.peer.ip(),
-            server_port: one.local.port(),
-            port: one.peer.port(),
-        });
+        let open = connected(self.address).await?.into_iter();
         let mut tenure = shared.lock();
         let others = tenure
             .list
@@ -225,17 +297,82 @@ async fn send(group: Group, id: u64, address: IpAddr, shared: Shared) {
     }
 }
 
+async fn connected(address: IpAddr) -> std::io::Result<BTreeSet<Client>> {
+    let open = connections::at_address(address).await?;
+    let client = |one: &connections::Connection| Client {
+        ip: one.peer.ip(),
+        server_port: one.local.port(),
+        port: one.peer.port(),
+    };
+    Ok(open.iter().map(client).collect())
+}
+
+/// Sends segments until every client is known to be back, or for a quarter of an hour.
 async fn wake(segments: Arc<Segments>, shared: Shared) {
-    for (attempt, pause_ms) in (0..).zip(ROUNDS_MS) {
+    let pauses = ROUNDS_MS.into_iter().chain([LATE_ROUND_MS; LATE_ROUNDS]);
+    let mut warning = WarnOnce::default();
+    for (attempt, pause_ms) in (0..).zip(pauses) {
         let clients = Vec::from_iter(shared.lock().waking.iter().copied());
+        if clients.is_empty() {
+            return;
+        }
+        // Without it, only the kernel resets the clients.
+        let responses = if attempt >= FIRST_READ_ROUND {
+            Responses::open(segments.address()).ok()
+        } else {
+            None
+        };
         for burst in clients.chunks(BURST) {
             for client in burst {
-                // The next round tries again.
-                let _ = segments.wake(*client, attempt);
+                // After any other error, the next round tries again.
+                if segments
+                    .wake(*client, attempt)
+                    .is_err_and(|why| why.kind() == std::io::ErrorKind::PermissionDenied)
+                {
+                    warning.warn(
+                        "vip: this node's firewall drops the segments that wake the clients of the former holder; they may wait \
+                         until their TCP keepalive. Hint: let outgoing packets in the state invalid pass".to_owned(),
+                    );
+                }
             }
             sleep(Duration::from_millis(1)).await;
+        }
+        if let Some(responses) = responses {
+            reset_waiting(responses, &segments, &shared).await;
         }
         sleep(Duration::from_millis(pause_ms)).await;
     }
     shared.lock().waking.clear();
+}
+
+/// Resets the clients that still wait, because a firewall keeps their responses from the kernel. Forgets those that are back.
+async fn reset_waiting(responses: Responses, segments: &Segments, shared: &Shared) {
+    let mut found = BTreeMap::new();
+    let read = async {
+        loop {
+            let (client, response) = responses.next().await;
+            if shared.lock().waking.contains(&client) {
+                found.insert(client, response);
+            }
+        }
+    };
+    let _: Result<(), _> = timeout(READ_RESPONSES, read).await;
+    // Closing a packet socket blocks for some milliseconds.
+    tokio::task::spawn_blocking(|| drop(responses));
+    // This list is newer than the responses, so it has every connection of this machine that has sent one.
+    let Ok(here) = connected(segments.address()).await else {
+        return;
+    };
+    let mut tenure = shared.lock();
+    tenure
+        .waking
+        .retain(|client| !here.contains(client) && found.get(client) != Some(&Response::Gone));
+    for (client, response) in found {
+        if let Response::Waits(sequence) = response
+            && tenure.waking.contains(&client)
+        {
+            // The next round shows whether it has arrived.
+            let _ = segments.reset(client, sequence);
+        }
+    }
 }

@@ -7,7 +7,7 @@ use matriarch_chaos::applications::{self, Applications};
 use matriarch_chaos::chaos::disk::run;
 use matriarch_chaos::chaos::network::NETWORK;
 use matriarch_chaos::chaos::testbed::{Testbed, Tool, in_testbed, seconds};
-use matriarch_chaos::{Options, generated};
+use matriarch_chaos::{Node, Options, generated, processes};
 use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -158,6 +158,61 @@ async fn lose_the_holder(testbed: &mut Testbed, application: &Application, ports
     session.batch_execute("SELECT pg_sleep(1.5)").await.unwrap();
 }
 
+/// The nodes drop every segment that is no SYN and belongs to no known connection.
+fn harden_the_firewalls(testbed: &Testbed) {
+    let rules = "table inet firewall { chain input { type filter hook input priority 0; ct state != established tcp flags != syn drop; }; }";
+    for node in 0..3 {
+        testbed.network.node(node).run("nft", &[rules]).unwrap();
+    }
+}
+
+#[test]
+fn clients_are_woken_after_a_power_failure_of_all_nodes_with_strict_firewalls() {
+    in_testbed(
+        Options::default(),
+        "woken clients",
+        Some(Tool::Nft),
+        async |testbed| {
+            let application = start(testbed, V4, "").await;
+            let mut clients = JoinSet::new();
+            application.wait(testbed, PROXY_PORT, &mut clients).await;
+            let at = SocketAddr::new(V4.parse().unwrap(), PROXY_PORT);
+            let mut latest = TcpStream::connect(at).await.unwrap();
+            let port = latest.local_addr().unwrap().port().to_string();
+            clients.spawn(async move { drop(latest.read_u8().await) });
+            let is_saved = |node: &Node| {
+                std::fs::read_to_string(node.dir.join("raft/vip-clients.json"))
+                    .is_ok_and(|text| text.contains(&port))
+            };
+            let cluster = &testbed.cluster;
+            cluster
+                .until("all have saved the list", WAIT_S, async || {
+                    cluster.nodes.iter().all(is_saved)
+                })
+                .await;
+
+            // No FIN or RST leaves a machine that loses power, and it forgets its sockets.
+            let silence = "table inet silence { chain output { type filter hook output priority 0; meta l4proto tcp drop; }; }";
+            for node in 0..3 {
+                testbed.network.node(node).run("nft", &[silence]).unwrap();
+            }
+            for node in 0..3 {
+                testbed.cluster.nodes[node].kill_all();
+                let machine = testbed.network.node(node);
+                machine.run("ss", &["--kill", "--tcp", "--all"]).unwrap();
+                machine.run("nft", &["delete table inet silence"]).unwrap();
+            }
+            assert!(
+                clients.try_join_next().is_none(),
+                "a client has noticed the failure"
+            );
+            harden_the_firewalls(testbed);
+            testbed.cluster.nodes.iter_mut().for_each(Node::start);
+            assert_eq!(hanging(clients).await, 0);
+        },
+    );
+}
+
 #[test]
 fn the_clients_of_a_lost_proxy_and_its_pgbouncer_are_woken() {
     in_testbed(
@@ -180,7 +235,7 @@ fn the_clients_of_a_lost_proxy_and_its_pgbouncer_are_woken() {
 }
 
 #[test]
-fn the_clients_of_a_lost_primary_are_woken_over_ipv6() {
+fn the_clients_of_a_lost_primary_are_woken_over_ipv6_through_strict_firewalls() {
     in_testbed(
         Options::default(),
         "woken clients",
@@ -192,6 +247,7 @@ fn the_clients_of_a_lost_primary_are_woken_over_ipv6() {
                 let arguments = ["addr", "add", &own, "dev", "eth0", "nodad"];
                 testbed.network.node(node).run("ip", &arguments).unwrap();
             }
+            harden_the_firewalls(testbed);
             let application = start(testbed, V6, "--no-proxy").await;
             lose_the_holder(testbed, &application, &[POSTGRES_PORT]).await;
         },
@@ -404,19 +460,41 @@ fn the_sessions_of_a_lost_proxy_release_their_locks_and_those_of_a_silent_daemon
 
 #[test]
 fn the_transactions_of_a_holder_without_a_daemon_release_their_locks() {
+    locks_are_released(&[PROXY_PORT, generated::PGBOUNCER_PORT], |node| {
+        node.kill_daemon()
+    });
+}
+
+#[test]
+fn the_transactions_of_a_holder_whose_processes_hang_release_their_locks() {
+    locks_are_released(&[PROXY_PORT, generated::PGBOUNCER_PORT], |node| {
+        processes::freeze(node.proxy_pid().unwrap());
+        node.freeze_daemon();
+    });
+}
+
+#[test]
+fn the_transactions_of_a_holder_whose_pgbouncer_hangs_release_their_locks() {
+    locks_are_released(&[generated::PGBOUNCER_PORT], |node| {
+        processes::freeze(node.pgbouncer_pid().unwrap())
+    });
+}
+
+/// A standby has the address, and suffers this fault while clients have transactions open at these ports.
+fn locks_are_released(ports: &'static [u16], fault: fn(&mut Node)) {
     in_testbed(
         Options::default(),
-        "a lost daemon",
+        "released locks",
         Some(Tool::Nft),
         async |testbed| {
             if generated::pgbouncer_binary().is_none() {
-                return matriarch_chaos::skipped!("a lost daemon: {}", generated::NO_PGBOUNCER);
+                return matriarch_chaos::skipped!("released locks: {}", generated::NO_PGBOUNCER);
             }
             let application = start(testbed, V4, &format!("--pgbouncer --clients {NETWORK}")).await;
             let holder = application.holder(testbed, |_| true).await;
             separate_primary_from(testbed, holder).await;
             let mut sessions = Vec::new();
-            for port in [PROXY_PORT, generated::PGBOUNCER_PORT] {
+            for &port in ports {
                 let session = application.session(testbed, port).await;
                 session
                     .batch_execute("BEGIN; SELECT pg_advisory_xact_lock_shared(1)")
@@ -424,7 +502,7 @@ fn the_transactions_of_a_holder_without_a_daemon_release_their_locks() {
                     .unwrap();
                 sessions.push(session);
             }
-            testbed.cluster.nodes[holder].kill_daemon();
+            fault(&mut testbed.cluster.nodes[holder]);
             let is_free = async || testbed.cluster.sql("SELECT pg_try_advisory_xact_lock(1)").await == "t";
             testbed
                 .cluster

@@ -20,6 +20,15 @@ pub struct Client {
     pub port: u16,
 }
 
+/// How a client has responded to a wake-up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// It has the connection, and expects this sequence number.
+    Waits(u32),
+    /// It no longer has the connection.
+    Gone,
+}
+
 impl ClientList {
     /// The message that lists these connections.
     pub fn new(address: IpAddr, is_whole: bool, clients: &[Client]) -> Self {

@@ -1,4 +1,4 @@
-//! Terminates the sessions that came through the proxy of a member whose machine is lost.
+//! Terminates the sessions that came through the proxy of a member whose machine is lost or hangs.
 //!
 //! They would keep their locks and connection slots until TCP's timeouts, while their clients are back through another proxy. Shorter
 //! timeouts on the server would also end the sessions of clients that read slowly.
@@ -16,6 +16,8 @@ use std::time::Duration;
 /// A machine is lost if none of its ports responds to so many attempts, of this length each. They end when its virtual IP can move.
 const ATTEMPTS: u64 = 3;
 const ATTEMPT_MS: u64 = 330;
+/// A proxy hangs if it does not respond for this long on a connection that its kernel has accepted.
+const HUNG: Duration = Duration::from_secs(3);
 
 /// A member with a proxy that has not reported for nearly `ttl`. Its proxy may run without the daemon.
 #[derive(PartialEq)]
@@ -56,6 +58,23 @@ impl Silent {
     }
 
     async fn is_lost(&self) -> bool {
+        self.is_unreachable().await || self.has_hung_proxy().await
+    }
+
+    async fn has_hung_proxy(&self) -> bool {
+        let Some(proxy) = self.ports.last() else {
+            return false;
+        };
+        let connecting = matriarch_resolver::connect(&proxy.host, proxy.port);
+        let Ok(Ok(mut stream)) = tokio::time::timeout(HUNG, connecting).await else {
+            return false;
+        };
+        tokio::time::timeout(HUNG, matriarch_postgres::request_tls(&mut stream))
+            .await
+            .is_err()
+    }
+
+    async fn is_unreachable(&self) -> bool {
         let limit = Duration::from_millis(ATTEMPT_MS);
         // An error of this machine, such as a failed lookup or a lack of descriptors, is no evidence.
         let may_respond = async |at: &Endpoint| {
@@ -120,7 +139,7 @@ impl Check for Orphans {
                 .await?;
             if count > 0 {
                 tracing::warn!(
-                    "terminated {count} sessions from {}, whose machine does not respond",
+                    "terminated {count} sessions from {}, whose daemon and proxy do not respond",
                     member.name
                 );
             }
