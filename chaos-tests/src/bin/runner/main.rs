@@ -104,15 +104,17 @@ async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
     let total = waiting.len();
     let cpus = std::thread::available_parallelism()?.get();
     let mut cpu = CpuUse::default();
+    // The first timed test runs alone, and shows how many fit.
+    let (since_start, mut timed) = (CpuUse::default(), None);
     let mut running: Vec<Job> = Vec::new();
     let mut results = Vec::new();
     while results.len() < total {
         let groups: Vec<Group> = running.iter().map(|job| job.test.group).collect();
         let has_spare_time = cpu.has_spare_time();
-        if let Some(next) = waiting
-            .iter()
-            .position(|test| test.group.may_start(&groups, cpus, has_spare_time))
-        {
+        if let Some(next) = waiting.iter().position(|test| {
+            test.group
+                .may_start(&groups, cpus, timed.unwrap_or(1), has_spare_time)
+        }) {
             running.push(Job::start(waiting.remove(next))?);
             cpu = CpuUse::default();
             continue;
@@ -120,6 +122,7 @@ async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
         tokio::time::sleep(POLL).await;
         for job in running.extract_if(.., Job::has_ended) {
             let result = job.finish()?;
+            timed.get_or_insert_with(|| since_start.capacity(cpus));
             if result.outcome.is_failure() {
                 println!("{}", result.output);
             }

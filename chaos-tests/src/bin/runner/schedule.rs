@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_millis(1_500);
 /// The idle share from which another test is started, in percent.
 const SPARE_PERCENT: u64 = 35;
+/// The demand for the CPUs that timed tests bear together, in percent. It exceeds 100, because their startup can wait.
+const MOST_PERCENT: u64 = 130;
 
 /// Tests by a part of their names; the first match decides.
 const GROUPS: &[(&str, Group)] = &[
@@ -51,15 +53,15 @@ impl Group {
             .map_or(Self::Other, |(_, group)| *group)
     }
 
-    /// One test runs for each CPU, and up to twice as many while they leave time unused.
-    pub(crate) fn may_start(self, running: &[Self], cpus: usize, has_spare_time: bool) -> bool {
+    /// One test runs for each CPU, and up to twice as many while they leave time unused. Beside a timed test, at most `timed` run.
+    pub(crate) fn may_start(self, running: &[Self], cpus: usize, timed: usize, has_spare_time: bool) -> bool {
         let has_heavy = running.contains(&Self::Heavy);
         let load = running.len() + usize::from(has_heavy);
         match self {
             _ if running.is_empty() => true,
             _ if self == Self::Alone || running.contains(&Self::Alone) => false,
             Self::Heavy if has_heavy => false,
-            _ if self == Self::Timed || running.contains(&Self::Timed) => load < cpus,
+            _ if self == Self::Timed || running.contains(&Self::Timed) => load < timed,
             _ => load < cpus || (has_spare_time && load < 2 * cpus),
         }
     }
@@ -96,7 +98,17 @@ impl CpuUse {
         if self.since.elapsed() < PERIOD {
             return false;
         }
-        let before = std::mem::take(self);
-        100 * self.idle.saturating_sub(before.idle) > SPARE_PERCENT * self.total.saturating_sub(before.total)
+        std::mem::take(self).idle_percent() > SPARE_PERCENT
+    }
+
+    /// How many tests fit on the CPUs, if one has run alone during this period. On a slow machine, a test needs more than one CPU.
+    pub(crate) fn capacity(&self, cpus: usize) -> usize {
+        let busy_percent = 100_u64.saturating_sub(self.idle_percent()).max(1);
+        usize::try_from(MOST_PERCENT / busy_percent).map_or(cpus, |tests| tests.clamp(1, cpus))
+    }
+
+    fn idle_percent(&self) -> u64 {
+        let now = Self::default();
+        100 * now.idle.saturating_sub(self.idle) / now.total.saturating_sub(self.total).max(1)
     }
 }
