@@ -41,7 +41,7 @@ use matriarch_core::node::{LeaderAnswer, Unfit};
 use matriarch_guard::{Guard, GuardError, GuardOptions, Signal};
 use matriarch_postgres::{Postgres, PostgresError, only_root_can_change};
 use matriarch_raft::{Group, StartError, TlsFiles};
-use matriarch_watch::Latest;
+use matriarch_watch::{Awaited, Latest};
 use reload::Reload;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,6 +55,8 @@ pub(crate) use systemd::throttle_restart;
 
 /// Time that the REST API gets to finish open responses.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a daemon that stops waits for a promotion that is under way.
+const SUCCESSOR_DEADLINE: Duration = Duration::from_secs(1);
 /// How long a primary may run while its guard does not answer a starting daemon. With systemd's restart delay, this ends before the
 /// default lease does.
 const GUARD_SILENCE: Duration = Duration::from_millis(800);
@@ -669,7 +671,11 @@ async fn live(
         }
     };
     let paused = state_rx.latest().pause.is_on();
+    // This node's vote may be needed until its successor is promoted.
+    let mut state = state_rx.clone();
+    let is_settled = |state: &Arc<State>| state.is_confirmed() || state.primacy.holder().is_none();
     let _ = tokio::join!(
+        tokio::time::timeout(SUCCESSOR_DEADLINE, state.when(is_settled)),
         tokio::time::timeout(CLOSE_DEADLINE, closing),
         dismiss(keeper, end_proxy, paused)
     );
