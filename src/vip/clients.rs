@@ -16,11 +16,11 @@ use matriarch_raft::Group;
 use matriarch_watch::{Awaited, Latest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 /// The interval at which closed connections leave the list.
@@ -36,9 +36,12 @@ const LATE_ROUNDS: usize = 90;
 /// From this round on, the responses are read for this long. Normally the kernel has reset the clients before.
 const FIRST_READ_ROUND: u32 = 4;
 const READ_RESPONSES: Duration = Duration::from_millis(200);
-/// The name of the file in the Raft directory that keeps the known connections across a restart, and the shortest interval of its writes.
+/// The name of the file in the Raft directory that keeps the known connections across a restart.
 const FILE: &str = "vip-clients.json";
-const SAVE_EVERY: Duration = Duration::from_secs(2);
+/// The shortest pause between two writes of it, ms, and the same as a multiple of their duration: the disk belongs to Raft.
+const SAVE_PAUSE_MS: u64 = 100;
+const SAVE_PAUSE_FACTOR: u64 = 20;
+const LONGEST_SAVE_PAUSE_MS: u64 = 2_000;
 /// More than the longest list takes.
 const FILE_BYTES: u64 = 32 << 20;
 /// So many segments are sent at a time, with a pause of a millisecond.
@@ -92,19 +95,18 @@ impl Shared {
 }
 
 /// The connections of all holders, with a copy on disk: after a power failure of all nodes, no member would know them.
+#[derive(Default)]
 struct Known {
-    clients: KnownClients,
-    to_save: watch::Sender<BTreeSet<Client>>,
-    _saver: OwnedTask,
+    clients: Mutex<KnownClients>,
+    changed: Notify,
 }
 
 impl Known {
     /// Begins with the connections in the file, as if they were this member's own.
-    async fn restore(file: PathBuf, address: IpAddr, me: &MemberName) -> Self {
-        let mut clients = KnownClients::default();
+    async fn restore(&self, file: &Path, address: IpAddr, me: &MemberName) {
         let read = async {
             let mut bytes = Vec::new();
-            tokio::fs::File::open(&file)
+            tokio::fs::File::open(file)
                 .await?
                 .take(FILE_BYTES)
                 .read_to_end(&mut bytes)
@@ -112,7 +114,7 @@ impl Known {
             Ok::<ClientList, std::io::Error>(serde_json::from_slice(&bytes)?)
         };
         match read.await {
-            Ok(list) if list.address == address => clients.note(me, true, list.iter(), clock::now()),
+            Ok(list) if list.address == address => self.note(me, true, list.iter()),
             Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(
                     "vip: could not read {}: {why}; clients from before the restart are not woken",
@@ -121,34 +123,36 @@ impl Known {
             }
             _ => {}
         }
-        let (to_save, changes) = watch::channel(clients.all());
-        Self {
-            clients,
-            to_save,
-            _saver: tokio::spawn(save(file, address, changes)).into(),
-        }
     }
 
-    fn note(&mut self, holder: &MemberName, is_whole: bool, clients: impl Iterator<Item = Client>) {
-        self.clients.note(holder, is_whole, clients, clock::now());
-        // Whole lists come every second, the others with every connection.
-        if is_whole {
-            let all = self.clients.all();
-            self.to_save
-                .send_if_modified(|saved| std::mem::replace(saved, all) != *saved);
-        }
+    fn lock(&self) -> MutexGuard<'_, KnownClients> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-async fn save(file: PathBuf, address: IpAddr, mut changes: watch::Receiver<BTreeSet<Client>>) {
-    while changes.changed().await.is_ok() {
-        let list = ClientList::new(address, true, &Vec::from_iter(changes.latest_and_update()));
-        let file = file.clone();
-        // The self-test of the Raft disk reports the cause.
-        if let Ok(Err(why)) = tokio::task::spawn_blocking(move || durable::replace_json(&file, &list)).await {
-            tracing::debug!("could not write {FILE}: {why}");
+    fn note(&self, holder: &MemberName, is_whole: bool, clients: impl Iterator<Item = Client>) {
+        self.lock().note(holder, is_whole, clients, clock::now());
+        self.changed.notify_one();
+    }
+
+    /// Keeps the file current.
+    async fn save(self: Arc<Self>, file: PathBuf, address: IpAddr) {
+        let mut saved = self.lock().all();
+        loop {
+            self.changed.notified().await;
+            let (begun, all) = (clock::now(), self.lock().all());
+            if all != saved {
+                let list = ClientList::new(address, true, &Vec::from_iter(all.iter().copied()));
+                let file = file.clone();
+                match tokio::task::spawn_blocking(move || durable::replace_json(&file, &list)).await {
+                    // The self-test of the Raft disk reports the cause.
+                    Ok(Err(why)) => tracing::debug!("could not write {FILE}: {why}"),
+                    _ => saved = all,
+                }
+            }
+            let pause_ms =
+                (SAVE_PAUSE_FACTOR * clock::now().since(begun)).clamp(SAVE_PAUSE_MS, LONGEST_SAVE_PAUSE_MS);
+            sleep(Duration::from_millis(pause_ms)).await;
         }
-        sleep(SAVE_EVERY).await;
     }
 }
 
@@ -162,21 +166,23 @@ impl Clients {
             );
         });
         let segments = segments.ok();
-        let mut known = Known::restore(self.dir.join(FILE), self.address, &self.me).await;
+        let (known, file) = (Arc::new(Known::default()), self.dir.join(FILE));
+        known.restore(&file, self.address, &self.me).await;
+        let _saver: OwnedTask = tokio::spawn(known.clone().save(file, self.address)).into();
         // In a pause, the address stays when the daemon stops managing it.
         while self.hold.has_changed().is_ok() {
             if self.hold.latest_and_update() == Hold::Here {
-                self.serve(&mut known, segments.as_ref()).await;
+                self.serve(&known, segments.as_ref()).await;
                 continue;
             }
             tokio::select! {
                 _ = self.hold.changed() => {}
-                Some((holder, list)) = self.received.recv() => self.note(&mut known, &holder, &list),
+                Some((holder, list)) = self.received.recv() => self.note(&known, &holder, &list),
             }
         }
     }
 
-    fn note(&self, known: &mut Known, holder: &MemberName, list: &ClientList) {
+    fn note(&self, known: &Known, holder: &MemberName, list: &ClientList) {
         if list.address == self.address {
             known.note(holder, list.is_whole, list.iter());
             self.other_holder.send_replace(());
@@ -184,9 +190,9 @@ impl Clients {
     }
 
     /// Runs until the address leaves this machine.
-    async fn serve(&mut self, known: &mut Known, segments: Option<&Arc<Segments>>) {
+    async fn serve(&mut self, known: &Known, segments: Option<&Arc<Segments>>) {
         let shared = Shared::default();
-        let mut inherited = known.clients.all();
+        let mut inherited = known.lock().all();
         let mut senders = BTreeMap::new();
         let mut waker: Option<OwnedTask> = None;
         let mut listings = tokio::time::interval(LIST_EVERY);
@@ -223,6 +229,7 @@ impl Clients {
                     }
                 }
                 Some(client) = async { Some(segments?.next_client().await) } => {
+                    known.note(&self.me, false, std::iter::once(client));
                     let mut tenure = shared.lock();
                     tenure.waking.remove(&client);
                     if tenure.list.len() < MOST {

@@ -502,12 +502,26 @@ fn locks_are_released(ports: &'static [u16], fault: fn(&mut Node)) {
                     .unwrap();
                 sessions.push(session);
             }
+            // To the primary, this looks like a session of an application on the holder's machine.
+            let address = ["10.77.0.1", "10.77.0.2", "10.77.0.3"][holder];
+            let bystander = Application {
+                address,
+                ..application
+            }
+            .session(testbed, PROXY_PORT)
+            .await;
+            bystander
+                .batch_execute("SET application_name = bystander")
+                .await
+                .unwrap();
             fault(&mut testbed.cluster.nodes[holder]);
             let is_free = async || testbed.cluster.sql("SELECT pg_try_advisory_xact_lock(1)").await == "t";
             testbed
                 .cluster
                 .until("the lock is released", WAIT_S, is_free)
                 .await;
+            let left = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'bystander'";
+            assert_eq!(testbed.cluster.sql(left).await, "1");
         },
     );
 }

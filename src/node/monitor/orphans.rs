@@ -27,6 +27,12 @@ pub(super) struct Silent {
     ports: Vec<Endpoint>,
 }
 
+enum Fault {
+    Unreachable,
+    /// The machine may have applications that work, and a server cannot tell their sessions from those of the proxy.
+    HungProxy,
+}
+
 impl Silent {
     pub(super) fn all(observed: &Observation) -> Vec<Self> {
         let limit_ms = observed
@@ -57,8 +63,11 @@ impl Silent {
         others.filter_map(of).collect()
     }
 
-    async fn is_lost(&self) -> bool {
-        self.is_unreachable().await || self.has_hung_proxy().await
+    async fn fault(&self) -> Option<Fault> {
+        if self.is_unreachable().await {
+            return Some(Fault::Unreachable);
+        }
+        self.has_hung_proxy().await.then_some(Fault::HungProxy)
     }
 
     async fn has_hung_proxy(&self) -> bool {
@@ -131,11 +140,16 @@ impl Check for Orphans {
         let (Some((ops, _)), Some(section)) = (&input.server, &input.config.postgresql) else {
             return Ok(());
         };
-        let are_lost = join_all(input.silent.iter().map(Silent::is_lost)).await;
-        for (member, _) in input.silent.iter().zip(are_lost).filter(|(_, is_lost)| *is_lost) {
+        let faults = join_all(input.silent.iter().map(Silent::fault)).await;
+        for (member, fault) in input.silent.iter().zip(faults) {
+            let stuck_for = match fault {
+                None => continue,
+                Some(Fault::Unreachable) => None,
+                Some(Fault::HungProxy) => Some(HUNG),
+            };
             let count = ops
                 .session
-                .end_sessions_from(&member.addresses(), &section.auth.rewind.username)
+                .end_sessions_from(&member.addresses(), &section.auth.rewind.username, stuck_for)
                 .await?;
             if count > 0 {
                 tracing::warn!(

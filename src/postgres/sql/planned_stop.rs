@@ -63,7 +63,8 @@ impl Session {
     }
 
     /// Terminates the client sessions from these addresses, and returns their number. A commit that waits for a standby is left to end
-    /// first, because it would become visible; and a rewind can survive an outage.
+    /// first, because it would become visible; and a rewind can survive an outage. With `stuck_for`, only those that hold a lock and have waited for their
+    /// client for that long.
     ///
     /// # Errors
     /// The server does not respond.
@@ -71,10 +72,13 @@ impl Session {
         &self,
         addresses: &[std::net::IpAddr],
         rewind_role: &str,
+        stuck_for: Option<std::time::Duration>,
     ) -> Result<usize, PostgresError> {
         const END: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_activity(NULL) \
             WHERE backend_type = 'client backend' AND client_addr = ANY($1) AND wait_event IS DISTINCT FROM 'SyncRep' \
-            AND pg_catalog.pg_get_userbyid(usesysid)::text <> $2";
+            AND pg_catalog.pg_get_userbyid(usesysid)::text <> $2 \
+            AND ($3::float8 IS NULL OR wait_event_type = 'Client' AND state_change < pg_catalog.now() - $3 * interval '1 s' \
+            AND pid IN (SELECT pid FROM pg_catalog.pg_lock_status()))";
         let connecting = self.connections.spare_or_new();
         let what = "terminate the sessions of a lost member";
         Ok(super::connections::query(
@@ -82,7 +86,11 @@ impl Session {
             super::measure::TIMEOUT,
             what,
             END,
-            &[&addresses, &rewind_role],
+            &[
+                &addresses,
+                &rewind_role,
+                &stuck_for.map(|time| time.as_secs_f64()),
+            ],
         )
         .await?
         .len())
