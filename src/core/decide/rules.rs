@@ -529,13 +529,13 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
     }
     let name = received.report.member().clone();
     view.fresh(&name)?;
-    if let Some(trouble) = &received.report.unpromotable {
+    if let Some(obstacle) = &received.report.unpromotable {
         // The node reports when it can start again. Until then no restart is proposed, or a broken setting would fill
         // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
         let has_no_successor = candidates(view).is_empty() && fence::fence(view).is_none();
         return has_no_successor.then(|| {
             let others = withheld(view).unwrap_or_else(|| "no other member can be promoted".to_owned());
-            Verdict::Wait(format!("{name} stopped ({why}); {trouble}; {others}"))
+            Verdict::Wait(format!("{name} stopped ({why}); {obstacle}; {others}"))
         });
     }
     if awaits_final_positions(view, received.ended_at.unwrap_or(received.at), |other| {

@@ -109,7 +109,7 @@ fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
     if end.is_none() && target.is_ok() && postgres.is_some_and(|postgres| postgres.reading_wal) {
         return wait(format!("{holder} is reading the end of its WAL"));
     }
-    let trouble = match target {
+    let obstacle = match target {
         Ok(target) => format!("it has received WAL only up to {}", target.last_lsn),
         Err(refusal) => refusal.message,
     };
@@ -119,7 +119,7 @@ fn after_epoch_end(view: &View<'_>, switchover: &Switchover, begun: &SwitchoverU
     };
     propose(
         act,
-        format!("the {} to {to} was canceled: {trouble}", switchover.word()),
+        format!("the {} to {to} was canceled: {obstacle}", switchover.word()),
     )
 }
 

@@ -404,7 +404,7 @@ fn only_a_grant_for_the_current_epoch_postpones_failover() {
 fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
     let mut leader = TestLeader::open();
     leader.advance(1_000);
-    let trouble = |leader: &TestLeader| {
+    let problem = |leader: &TestLeader| {
         leader.reports.lock().reports[&"a".into()]
             .report
             .unpromotable
@@ -413,7 +413,7 @@ fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
     leader.receive("a", |report| report.unpromotable = Some("tired".to_owned()));
     leader.receive("a", |report| report.sent_at = Moment(report.sent_at.0 - 1));
     assert!(
-        trouble(&leader).is_some(),
+        problem(&leader).is_some(),
         "that was said later than this was sent"
     );
     // The boot-time clock of a rebooted machine starts again.
@@ -421,7 +421,7 @@ fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
         report.run = 9;
         report.sent_at = Moment(1);
     });
-    assert_eq!(trouble(&leader), None);
+    assert_eq!(problem(&leader), None);
 }
 
 #[test]

@@ -183,7 +183,7 @@ impl Core {
         self.tests.run(
             observed,
             self.readiness.tablespaces(),
-            self.copy.stall(),
+            self.copy.standstill(),
             &mut self.out,
         );
         let has_epoch = self.role.epoch().is_some();

@@ -420,8 +420,8 @@ impl Core {
             continues_replay: self.copy.continues_replay(observed),
             reached: self.copy.reached(self.ledger()),
             locked_out: locked_out(observed).is_some(),
-            is_isolated: self.copy.stall().is_isolated(observed),
-            is_stranded: self.copy.stall().is_stranded(observed.now),
+            is_isolated: self.copy.standstill().is_isolated(observed),
+            is_stranded: self.copy.standstill().is_stranded(observed.now),
             tablespaces: self.readiness.tablespaces().to_vec(),
             oldest: pid.and(observed.probed.oldest),
             ..PostgresReport::default()

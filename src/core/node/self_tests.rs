@@ -4,7 +4,7 @@
 //! needs no timeout and blocks only one thread.
 
 use super::action::Action;
-use super::copy::Stall;
+use super::copy::Standstill;
 use super::observation::Observation;
 use super::outputs::Outputs;
 use crate::cluster::{
@@ -210,11 +210,11 @@ impl SelfTester {
         &mut self,
         observed: &Observation,
         tablespaces: &[Tablespace],
-        stall: &Stall,
+        standstill: &Standstill,
         out: &mut Outputs,
     ) {
         let before = self.results.clone();
-        for check in self.update(observed, tablespaces, stall) {
+        for check in self.update(observed, tablespaces, standstill) {
             out.push(Action::Check(check));
         }
         let is_new = |problem: &TestProblem, known: &SelfTests| {
@@ -235,7 +235,12 @@ impl SelfTester {
     }
 
     /// Updates the results, and returns the checks to begin.
-    fn update(&mut self, observed: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
+    fn update(
+        &mut self,
+        observed: &Observation,
+        tablespaces: &[Tablespace],
+        standstill: &Standstill,
+    ) -> Vec<Check> {
         let now = observed.now;
         if now.since(std::mem::replace(&mut self.stepped_at, now)) > STALLED_MS {
             self.resumed_at = now;
@@ -250,7 +255,7 @@ impl SelfTester {
         if committed.is_some() && committed != self.committed.0 {
             self.committed = (committed, now);
         }
-        let wanted = self.wanted(observed, tablespaces, stall);
+        let wanted = self.wanted(observed, tablespaces, standstill);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
         self.checks.retain(|check, attempts| {
             let is_in_doubt = check.dir().is_some() && attempts.running.or(attempts.failed_since).is_some();
@@ -278,7 +283,7 @@ impl SelfTester {
             let pause_ms = match check {
                 Check::Login(_) if is_in_doubt || !attempts.has_ended || !is_logged => LOGIN_MS,
                 Check::Connect(..) | Check::Transfer(..) if !attempts.has_ended => 0,
-                Check::Connect(..) if stall.is_newly_starved(now) || has_bad_link => SHORT_MS,
+                Check::Connect(..) if standstill.is_newly_starved(now) || has_bad_link => SHORT_MS,
                 Check::Transfer(..) if attempts.failed_since.is_some() => SHORT_MS,
                 Check::Connect(..) if !is_logged || observed.lacks_majority() => CONNECT_MS,
                 Check::Login(_) | Check::Connect(..) | Check::Transfer(..) => LOGGED_MS,
@@ -294,7 +299,12 @@ impl SelfTester {
     }
 
     /// The checks that apply now.
-    fn wanted(&self, observed: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
+    fn wanted(
+        &self,
+        observed: &Observation,
+        tablespaces: &[Tablespace],
+        standstill: &Standstill,
+    ) -> Vec<Check> {
         let mut checks = vec![Check::RaftDir(observed.config.raft.data_dir.clone())];
         checks.extend(observed.config.vip.as_ref().map(|_| Check::Carrier));
         let Some(section) = &observed.config.postgresql else {
@@ -321,7 +331,7 @@ impl SelfTester {
             return checks;
         };
         checks.extend(self.links(observed, Check::Connect, holder, &primary));
-        if stall.is_starved() && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
+        if standstill.is_starved() && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
             checks.extend(self.links(observed, Check::Transfer, holder, &primary));
         }
         checks

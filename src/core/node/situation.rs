@@ -66,8 +66,8 @@ pub(super) struct Policy {
 pub(super) struct SitePolicy {
     /// Whether users' slots are kept and copied. No consumer uses those of a standby cluster, and nothing would ever advance them.
     pub(super) keeps_slots: bool,
-    /// Whether the holder is a primary, which writes the WAL, reports the oldest that it has, and is always a source for a rewind. A standby
-    /// leader only passes on that of another cluster.
+    /// Whether the holder is a primary, which writes the WAL, reports the oldest that it has, and is always a source for a rewind.
+    /// A standby leader only passes on that of another cluster.
     pub(super) has_primary: bool,
     /// Whether members may restore this cluster's backups. A standby that replays older WAL must start with as many workers as the former
     /// primary had.

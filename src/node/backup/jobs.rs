@@ -374,13 +374,13 @@ async fn restore_files(
     match mode {
         RestoreMode::InPlace => {
             step("stopping the standby");
-            let lent = async {
+            let released = async {
                 while !copy.on_disk(CopyDir::is_lent).await? {
                     sleep(SPACE_INTERVAL).await;
                 }
                 Ok::<_, Failure>(())
             };
-            tokio::time::timeout(STANDBY_STOP_TIMEOUT, lent)
+            tokio::time::timeout(STANDBY_STOP_TIMEOUT, released)
                 .await
                 .map_err(|_| {
                     transient!("the standby has not given up its data directory. Hint: see its log")

@@ -79,10 +79,10 @@ impl DataCopy {
         // The primary's oldest WAL says nothing about a standby that is the source.
         let may_be_removed =
             is_removed || observed.cascade_source().is_some() || !observed.site_policy().has_primary;
-        if may_be_removed && self.stall.ms(observed.now) >= REMOVED_MS {
+        if may_be_removed && self.standstill.ms(observed.now) >= REMOVED_MS {
             return true;
         }
-        self.stall.served_ms(observed.now) >= ARCHIVE_MS
+        self.standstill.served_ms(observed.now) >= ARCHIVE_MS
     }
 
     /// What the local server may fetch from the archive now.
@@ -140,7 +140,7 @@ impl DataCopy {
 
     fn why_to_restart_once(&self, situation: &Situation<'_>) -> Option<String> {
         let probe = self.stalled_probe(situation)?;
-        (!self.stall.was_restarted() && self.is_unexplained(situation, probe)).then(|| {
+        (!self.standstill.was_restarted() && self.is_unexplained(situation, probe)).then(|| {
             format!(
                 "it has not streamed for {} s, although the primary accepts its replication connections",
                 UNEXPLAINED_MS / 1_000
@@ -168,9 +168,9 @@ impl DataCopy {
         };
         // The source of a standby leader is no member.
         let stalled_ms = if observed.is_standby_leader() {
-            self.stall.ms(observed.now)
+            self.standstill.ms(observed.now)
         } else {
-            self.stall.served_ms(observed.now)
+            self.standstill.served_ms(observed.now)
         };
         // Replay from the archive is progress, but no stream.
         let bypasses_primary = self.replay.needs_archive() && observed.primary_endpoint(false).is_some();
@@ -200,8 +200,8 @@ impl DataCopy {
         if self.system_id().is_none() {
             return;
         }
-        if self.stall.served_ms(observed.now) < STUCK_MS || !situation.policy.may_intervene {
-            self.stall.withdraw_clone();
+        if self.standstill.served_ms(observed.now) < STUCK_MS || !situation.policy.may_intervene {
+            self.standstill.withdraw_clone();
         }
         let Some(why) = self.why_stranded(situation) else {
             return;
@@ -215,7 +215,7 @@ impl DataCopy {
             })
         };
         let must_wait = observed.others().any(goes_first);
-        if self.stall.announce_clone(must_wait, observed.now) {
+        if self.standstill.announce_clone(must_wait, observed.now) {
             out.warn(format!("this standby cannot continue replication: {why}"));
             self.directory.give_up(Unusable::Stranded(why));
         }
@@ -224,7 +224,7 @@ impl DataCopy {
     /// A removed segment never comes back, so an outdated report only makes it wait longer.
     fn why_stranded(&self, situation: &Situation<'_>) -> Option<Stranded> {
         let observed = situation.observed;
-        let stalled_ms = self.stall.served_ms(observed.now);
+        let stalled_ms = self.standstill.served_ms(observed.now);
         if let Some((needed, since)) = observed.probed.awaited_wal
             && observed.guard.postmaster.is_some()
             && observed.probe().is_none()
@@ -242,7 +242,7 @@ impl DataCopy {
             return probe.replayed.map(Stranded::StillDamaged);
         }
         let has = probe.received.max(probe.replayed)?;
-        let has_tried_all = self.stall.was_restarted() && self.is_unexplained(situation, probe);
+        let has_tried_all = self.standstill.was_restarted() && self.is_unexplained(situation, probe);
         // A standby with delayed replay would seem to need WAL that it already has.
         let has_no_archive = !probe.restores && !is_held_up(observed);
         // It requests the whole segment in which it continues, and `oldest` is the beginning of a segment.
@@ -276,7 +276,7 @@ impl DataCopy {
         let probe = observed.probe()?;
         let is_stalled = probe.in_recovery
             && probe.wal_receiver.is_none()
-            && self.stall.served_ms(observed.now) >= STUCK_MS;
+            && self.standstill.served_ms(observed.now) >= STUCK_MS;
         (is_stalled && self.may_remedy(situation)).then_some(probe)
     }
 
@@ -290,7 +290,7 @@ impl DataCopy {
             errors.is_some_and(|errors| !errors.contains_key(primary.member()))
         };
         let is_sound = |primary: &Report| primary.problems().next().is_none();
-        self.stall.linked_ms(observed.now) >= UNEXPLAINED_MS
+        self.standstill.linked_ms(observed.now) >= UNEXPLAINED_MS
             && probe.awaits_wal
             && situation.passes_self_tests
             && situation.wal_status().is_none()
@@ -305,7 +305,7 @@ impl DataCopy {
         let waits = observed
             .probe()
             .is_some_and(|probe| !probe.is_streaming() && probe.received > probe.replayed);
-        waits && self.stall.served_ms(observed.now) >= STUCK_MS
+        waits && self.standstill.served_ms(observed.now) >= STUCK_MS
     }
 
     /// Whether it is stuck because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
@@ -319,7 +319,9 @@ impl DataCopy {
 
     /// Whether the source's copy of the next record is damaged too, so that another restart is useless.
     fn is_still_damaged(&self, situation: &Situation<'_>) -> bool {
-        self.cannot_replay(situation) && self.stall.refetches() >= REFETCHES && self.replacement.copies() == 0
+        self.cannot_replay(situation)
+            && self.standstill.refetches() >= REFETCHES
+            && self.replacement.copies() == 0
     }
 
     /// Whether it has replayed up to a fork, and is stuck because an incomplete record reaches from there beyond the primary's WAL.

@@ -21,7 +21,7 @@
 //! | file | decides |
 //! |---|---|
 //! | `directory` | what the directory holds, and when it is read again |
-//! | `replay`, `stall` | how far the running standby is, and for how long it has made no progress |
+//! | `replay`, `standstill` | how far the running standby is, and for how long it has made no progress |
 //! | `escalation` | what is done about that: the archive, a restart, a clone |
 //! | `divergence`, `last_seen` | whether the copy has WAL that the primary lacks, or has lost WAL that it had |
 //! | `replacement` | how it is rewound or cloned, and an operator's request for that |
@@ -36,11 +36,11 @@ mod rebuild;
 mod replacement;
 mod replay;
 mod restore;
-mod stall;
+mod standstill;
 
 pub(super) use directory::{DataFacts, Directory, Unusable};
 pub use last_seen::LastSeen;
-pub(super) use stall::Stall;
+pub(super) use standstill::Standstill;
 
 use super::action::Action;
 use super::ledger::{DataOperation, LedgerRecord};
@@ -64,7 +64,7 @@ pub(super) struct DataCopy {
     directory: Directory,
     relation: Relation,
     replay: Replay,
-    stall: Stall,
+    standstill: Standstill,
     wal: WalWatch,
     recorder: Recorder,
     replacement: Replacement,
@@ -110,7 +110,7 @@ impl DataCopy {
             directory: Directory::default(),
             relation: Relation::Unverified,
             replay: Replay::default(),
-            stall: Stall::default(),
+            standstill: Standstill::default(),
             wal: WalWatch::new(ledger.system_id),
             recorder: Recorder::default(),
             replacement: Replacement::new(ledger),
@@ -129,8 +129,8 @@ impl DataCopy {
         self.directory.facts()
     }
 
-    pub(super) fn stall(&self) -> &Stall {
-        &self.stall
+    pub(super) fn standstill(&self) -> &Standstill {
+        &self.standstill
     }
 
     /// The system identifier of usable data.
@@ -207,9 +207,10 @@ impl DataCopy {
     ) {
         let observed = situation.observed;
         self.check_lineage(situation);
-        self.stall.update(observed, tests);
+        self.standstill.update(observed, tests);
         if !self.is_diverged() {
-            self.replay.update(observed, &self.stall, &mut self.directory);
+            self.replay
+                .update(observed, &self.standstill, &mut self.directory);
             self.wal.note_location(observed);
         }
         self.escalate(situation, out);
@@ -243,7 +244,7 @@ impl DataCopy {
 
     /// Records that an operation begins.
     pub(super) fn begun(&mut self, operation: &Operation, now: Moment, out: &mut Outputs) -> ReportedEnd {
-        self.stall.begun(operation, now);
+        self.standstill.begun(operation, now);
         match operation {
             Operation::StartStandby(..) => {
                 if let Relation::CatchingUp { starts, .. } = &mut self.relation {

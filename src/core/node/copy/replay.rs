@@ -2,7 +2,7 @@
 
 use super::directory::Directory;
 use super::escalation::DOUBT_MS;
-use super::stall::Stall;
+use super::standstill::Standstill;
 use crate::cluster::{Epoch, Promotion, Timeline, WalEnd};
 use crate::node::observation::Observation;
 
@@ -60,7 +60,12 @@ impl Replay {
     }
 
     /// Records the newest probe.
-    pub(super) fn update(&mut self, observed: &Observation, stall: &Stall, directory: &mut Directory) {
+    pub(super) fn update(
+        &mut self,
+        observed: &Observation,
+        standstill: &Standstill,
+        directory: &mut Directory,
+    ) {
         directory.observe_server(observed);
         let Some(probe) = observed.guard.postmaster.and(observed.wal_probe()) else {
             return;
@@ -96,7 +101,7 @@ impl Replay {
         let is_replaced = self
             .timeline
             .is_some_and(|timeline| state.predates_restore(timeline));
-        if (is_replaced || stall.served_ms(now) > DOUBT_MS)
+        if (is_replaced || standstill.served_ms(now) > DOUBT_MS)
             && let (Some(timeline), Some(lsn)) = (self.timeline, replayed)
         {
             directory.set_end(Some(WalEnd { timeline, lsn }), now);

@@ -17,7 +17,7 @@ const ANNOUNCED_MS: std::ops::Range<u64> = 1_000..60_000;
 
 /// The progress of the running standby.
 #[derive(Debug, Default)]
-pub(crate) struct Stall {
+pub(crate) struct Standstill {
     /// The postmaster and the epoch to which the times refer.
     of: (Option<i32>, Epoch),
     received: Option<Lsn>,
@@ -42,7 +42,7 @@ pub(crate) struct Stall {
     stranded_since: Option<Moment>,
 }
 
-impl Stall {
+impl Standstill {
     /// Records the newest probe, and the tests of the link to the primary.
     pub(super) fn update(&mut self, observed: &Observation, tests: &SelfTester) {
         let of = (observed.guard.postmaster, observed.state.epoch);
