@@ -191,8 +191,16 @@ pub async fn declines_tls(setup: &Setup) -> bool {
     let Some(host) = hosts(setup).into_iter().find(|host| !host.starts_with('/')) else {
         return true;
     };
-    let ask = async { request_tls(&mut TcpStream::connect((host, setup.port)).await?).await };
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, ask).await, Ok(Ok(b'N')))
+    let ask = async {
+        for address in tokio::net::lookup_host((host, setup.port)).await? {
+            // Another user's program could respond in its place.
+            if identity::has_own_listener(address, &setup.data_dir).await? {
+                return Ok(request_tls(&mut TcpStream::connect(address).await?).await? == b'N');
+            }
+        }
+        Ok::<_, ConnectError>(false)
+    };
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, ask).await, Ok(Ok(true)))
 }
 
 /// The Unix socket of a server.
