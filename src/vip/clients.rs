@@ -36,6 +36,8 @@ const LATE_ROUNDS: usize = 90;
 /// From this round on, the responses are read for this long. Normally the kernel has reset the clients before.
 const FIRST_READ_ROUND: u32 = 4;
 const READ_RESPONSES: Duration = Duration::from_millis(200);
+/// Segments that are dropped for this long are reported, ms. The rules of a handover drop them too, but not for as long.
+const DENIED_MS: u64 = 3_000;
 /// The name of the file in the Raft directory that keeps the known connections across a restart.
 const FILE: &str = "vip-clients.json";
 /// The shortest pause between two writes of it, ms, and the same as a multiple of their duration: the disk belongs to Raft.
@@ -317,7 +319,7 @@ async fn connected(address: IpAddr) -> std::io::Result<BTreeSet<Client>> {
 /// Sends segments until every client is known to be back, or for a quarter of an hour.
 async fn wake(segments: Arc<Segments>, shared: Shared) {
     let pauses = ROUNDS_MS.into_iter().chain([LATE_ROUND_MS; LATE_ROUNDS]);
-    let mut warning = WarnOnce::default();
+    let (mut warning, mut denied_since) = (WarnOnce::default(), None);
     for (attempt, pause_ms) in (0..).zip(pauses) {
         let clients = Vec::from_iter(shared.lock().waking.iter().copied());
         if clients.is_empty() {
@@ -335,6 +337,7 @@ async fn wake(segments: Arc<Segments>, shared: Shared) {
                 if segments
                     .wake(*client, attempt)
                     .is_err_and(|why| why.kind() == std::io::ErrorKind::PermissionDenied)
+                    && clock::now().since(*denied_since.get_or_insert_with(clock::now)) >= DENIED_MS
                 {
                     warning.warn(
                         "vip: this node's firewall drops the segments that wake the clients of the former holder; they may wait \

@@ -426,6 +426,8 @@ fn no_client_hangs_when_the_virtual_ip_leaves_a_proxy() {
         let clients = waiting_clients(testbed, &[PROXY_PORT]).await;
         testbed.cluster.nodes[holder].terminate();
         assert_none_hangs(clients, "a stop of the daemon").await;
+        // During the handover, two nodes have the address.
+        testbed.cluster.nodes[holder].await_exit().await;
         await_holder(testbed, |node| node != holder).await;
     });
 }
