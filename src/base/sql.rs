@@ -16,6 +16,9 @@ pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
 /// progress while they run.
 pub const AWAITED_QUERY: &str = "/* matriarch: session state */ ";
 
+/// A parameter that the daemon writes whether or not its extension is loaded. It belongs to the server, never to a session.
+pub const EXTENSION_SLOTS: &str = "pg_failover_slots.standby_slot_names";
+
 /// Completes the settings of a session whose server's version was unknown at login: older servers reject these parameters.
 pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_timeout', '0', false) \
     WHERE pg_catalog.current_setting('idle_session_timeout', true) <> '0'; \

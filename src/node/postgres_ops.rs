@@ -217,7 +217,7 @@ impl PostgresOps {
         }
         if let Some(slots) = &wanted.counted_slots {
             // Without the extension, this is an unused custom parameter.
-            default("pg_failover_slots.standby_slot_names", slots.clone());
+            default(matriarch_base::sql::EXTENSION_SLOTS, slots.clone());
             if major >= SYNCHRONIZES_SLOTS {
                 default("synchronized_standby_slots", slots.clone());
             }

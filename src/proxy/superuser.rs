@@ -15,8 +15,8 @@ use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use matriarch_base::clock;
 use matriarch_base::sql::{
-    DETOUR, DISABLE_TIMEOUTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights, SCAN_APPLICATION,
-    is_closed_or_missing,
+    DETOUR, DISABLE_TIMEOUTS, EXTENSION_SLOTS, IGNORE_DATABASE_SETTINGS, NO_CONVERSION, Rights,
+    SCAN_APPLICATION, is_closed_or_missing,
 };
 use matriarch_base::tls::client::{Verification, client_config};
 use matriarch_core::cluster::{Endpoint, Epoch, Moment};
@@ -31,7 +31,7 @@ use tokio::sync::OnceCell;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
@@ -46,9 +46,10 @@ const ROLE: &str = include_str!("role.sql");
 const RULES: &str = include_str!("hba.sql");
 /// The role's query is run for every login.
 const FOR_LOGINS: &str = "SET plan_cache_mode = force_generic_plan";
-/// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too.
+/// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too. The daemon's own,
+/// `$1` among them, are left out: a session must not carry them along, and reading any back prolongs a switchover.
 const PLACEHOLDERS: &str = "SELECT 'parameter ' || name, 'SET ' || name FROM pg_file_settings WHERE strpos(name, '.') > 0 \
-    AND name NOT LIKE 'matriarch.%' AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") \
+    AND name NOT LIKE 'matriarch.%' AND name <> $1 AND lower(name COLLATE \"C\") NOT IN (SELECT lower(name COLLATE \"C\") \
     FROM pg_catalog.pg_show_all_settings())";
 const OBJECTS: &str = include_str!("objects.sql");
 /// A database with this many objects to read is not judged.
@@ -430,7 +431,10 @@ async fn read_during_promotion(client: &Client) -> Option<Effects> {
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
 pub async fn read_effects(client: &Client) -> Option<Effects> {
     let mut rows = client.query(OBJECTS, &[&i64::from(MAX_OBJECTS)]).await.ok()?;
-    match client.query_typed(PLACEHOLDERS, &[]).await {
+    match client
+        .query_typed(PLACEHOLDERS, &[(&EXTENSION_SLOTS, Type::TEXT)])
+        .await
+    {
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {}
         parameters => rows.extend(parameters.ok()?),
     }

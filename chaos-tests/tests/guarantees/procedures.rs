@@ -34,6 +34,14 @@ async fn a_switchover_and_the_stop_of_a_primary_move_the_sessions_of_the_proxy()
         )
         .await;
     assert_eq!(row.unwrap().get::<_, &str>(0), format!("7 {}", new.ip));
+    // The former primary's value names the new one.
+    let slots = "SELECT current_setting('pg_failover_slots.standby_slot_names', true)";
+    let slots: Option<String> = session.query_one(slots, &[]).await.unwrap().get(0);
+    let slots = slots.unwrap_or_default();
+    assert!(
+        !slots.contains(&new.name),
+        "the session has kept a setting of the server: {slots}"
+    );
 
     // Without TLS, the server admits only the proxy's address.
     let stranger = tokio::net::TcpSocket::new_v4().unwrap();

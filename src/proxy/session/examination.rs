@@ -95,6 +95,7 @@ impl Examination {
     fn row(&mut self, body: &[u8]) -> Option<()> {
         let [kind, name, value] = columns(body).collect::<Vec<_>>().try_into().ok()?;
         self.found.fixed = Some(match kind {
+            b"custom" if name == matriarch_base::sql::EXTENSION_SLOTS.as_bytes() => return Some(()),
             b"setting" | b"custom" => {
                 let set = if kind == b"custom" {
                     set_if_different
