@@ -138,10 +138,8 @@ impl Reporter {
         report.sent_wall_ms = Some(clock::wall_ms());
         report.late_ms = self.lateness.ms(now);
         report.late_responses = self.lateness.late_responses();
-        // The node loop may have ended.
-        if self.vip_lease.is_withdrawn() {
-            report.vip_status = VipStatus::No;
-        }
+        let ttl_ms = self.settings.latest().ttl_ms;
+        report.vip_status = self.vip_lease.reported(report.vip_status, ttl_ms, now);
         let position = report.postgres.as_ref().and_then(|postgres| postgres.location);
         self.held_lease.note_position(position);
         if own {

@@ -20,6 +20,10 @@ pub struct VipLease {
 struct Inner {
     /// Until when this node may hold the address, on this machine's boot-time clock.
     until: Moment,
+    /// When the last grant runs out, even if it was ended early. The kernel removes the address then.
+    expires: Option<Moment>,
+    /// When this daemon first looked for the address.
+    started_at: Option<Moment>,
     /// When its proxy was last found not to run.
     failed_at: Option<Moment>,
     has_run: bool,
@@ -35,6 +39,7 @@ impl VipLease {
     /// Records whether the proxy runs and whether the address is here; returns the status to report.
     pub fn update(&self, proxy_runs: bool, hold: Hold, now: Moment) -> VipStatus {
         let mut inner = self.lock();
+        inner.started_at.get_or_insert(now);
         // A restarted daemon must renew the address before it expires, so the time until it finds its proxy is no failure.
         let is_starting = !inner.has_run && matches!(hold, Hold::Unknown | Hold::Here);
         inner.has_run |= proxy_runs;
@@ -62,6 +67,20 @@ impl VipLease {
                 self.changed.send_replace(());
             }
             inner.until = inner.until.max(sent_at.plus(ttl_ms));
+            inner.expires = inner.expires.max(Some(inner.until));
+        }
+    }
+
+    /// The status to send `now`, if `update` has last returned `status`. That may be long ago, as after a stall of the daemon, and a new
+    /// leader would believe a claim to an address that another member has received since.
+    pub fn reported(&self, status: VipStatus, ttl_ms: u64, now: Moment) -> VipStatus {
+        let inner = self.lock();
+        // An address that an earlier daemon has left lasts no longer than one grant.
+        let expires = inner.expires.or(inner.started_at.map(|at| at.plus(ttl_ms)));
+        match status {
+            _ if inner.is_withdrawn => VipStatus::No,
+            VipStatus::Holding if expires.is_none_or(|at| at <= now) => VipStatus::Eligible,
+            status => status,
         }
     }
 
@@ -135,6 +154,23 @@ mod tests {
             vip_lease.update(true, hold, Moment(20));
             vip_lease.accept(2_000, Moment(20));
             assert_eq!(vip_lease.until(), Moment(until));
+        }
+    }
+
+    #[test]
+    fn a_claim_ends_with_the_lifetime_of_the_address() {
+        for (grant, expires) in [(Some(500), 2_500), (None, 2_000)] {
+            let vip_lease = VipLease::default();
+            vip_lease.update(true, Hold::Here, Moment(0));
+            if let Some(sent_at) = grant {
+                vip_lease.accept(2_000, Moment(sent_at));
+            }
+            let reported = |now| {
+                let status = vip_lease.update(true, Hold::Here, Moment(now));
+                vip_lease.reported(status, 2_000, Moment(now))
+            };
+            assert_eq!(reported(expires - 1), VipStatus::Holding);
+            assert_eq!(reported(expires), VipStatus::Eligible);
         }
     }
 

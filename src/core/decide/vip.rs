@@ -2,8 +2,8 @@
 //! able member whose loss would cost the least.
 //!
 //! The address has a lease like the primary role, but its holder is not replicated. A new leader waits until any earlier grant
-//! has expired, unless the holder itself reports that it has the address. So at most one node has it, and a change of
-//! leader does not move it.
+//! has expired, unless the holder itself reports that it has the address, which it does only while its last grant lasts. So at most
+//! one node has it, and a change of leader does not move it.
 
 use super::lease;
 use super::view::ReceivedReport;
