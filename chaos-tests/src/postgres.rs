@@ -56,15 +56,14 @@ impl Postgres {
         let postmaster = self.postmaster_pid().expect("a postmaster runs");
         // The parent first: it could replace a stopped child.
         processes::freeze(postmaster);
-        let mut frozen = vec![postmaster];
-        for process in self.processes() {
-            // A backend may have ended by itself since the list was read.
-            processes::send(process.pid, Signal::SIGSTOP);
-            if process.pid != postmaster && processes::await_stopped(process.pid) {
-                frozen.push(process.pid);
-            }
-        }
-        frozen
+        processes::freeze_all(self.processes().iter().map(|process| process.pid))
+    }
+
+    /// Freezes the WAL senders, so that no standby receives more WAL.
+    pub fn freeze_senders(&self) {
+        let mut senders = self.processes();
+        senders.retain(|process| process.title().contains("walsender"));
+        processes::freeze_all(senders.iter().map(|sender| sender.pid));
     }
 
     /// Freezes the WAL receiver, so that this standby receives no more WAL. Returns its process id.

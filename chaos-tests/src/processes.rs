@@ -108,6 +108,17 @@ pub fn freeze(pid: i32) {
     });
 }
 
+/// Freezes those of a list that have not ended since it was read, and returns them. Panics if none is left.
+pub fn freeze_all(pids: impl IntoIterator<Item = i32>) -> Vec<i32> {
+    let stops = |pid: &i32| {
+        send(*pid, Signal::SIGSTOP);
+        await_stopped(*pid)
+    };
+    let frozen: Vec<i32> = pids.into_iter().filter(stops).collect();
+    assert!(!frozen.is_empty(), "no process was left to be frozen");
+    frozen
+}
+
 /// Waits until a process that was sent SIGKILL is dead.
 pub fn wait_dead(pid: i32) {
     wait_for(pid, "die of SIGKILL", || !is_alive(pid));

@@ -34,9 +34,7 @@ async fn a_primary_that_does_not_answer_and_has_unsent_commits_is_restarted_and_
     let cluster = cluster(None, HANG_S).await;
     let (old, _) = cluster.await_separate_raft_leader(20).await;
     let clients = Clients::start(&cluster).await;
-    let all = cluster.nodes[old].postgres.processes();
-    let senders = all.iter().filter(|process| process.title().contains("walsender"));
-    senders.for_each(|sender| processes::freeze(sender.pid));
+    cluster.nodes[old].postgres.freeze_senders();
     clients.await_writes(&cluster).await;
     assert_eq!(hang_under_load(&cluster, old, clients).await, old);
     let cause = cluster.nodes[old].rest.explain("/changes/0/cause").await.unwrap();

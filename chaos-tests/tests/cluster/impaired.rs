@@ -191,11 +191,7 @@ async fn suspended_wal_senders_do_not_end_the_redundancy() {
             cluster.sql(is_complete).await == "t"
         })
         .await;
-    for process in cluster.nodes[primary].postgres.processes() {
-        if process.title().contains("walsender") {
-            processes::freeze(process.pid);
-        }
-    }
+    cluster.nodes[primary].postgres.freeze_senders();
     clients.await_writes(&cluster).await;
     let verdict = clients.verify(&cluster).await.0;
     for standby in cluster.others(primary) {

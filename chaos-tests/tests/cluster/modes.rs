@@ -139,9 +139,9 @@ async fn a_primary_that_is_not_strict_keeps_its_standby_after_its_own_stall() {
     let (primary, _) = cluster.await_separate_raft_leader(RETURN_S).await;
     let logs = Vec::from_iter(cluster.nodes.iter().map(|node| node.log().len()));
     let all = processes::of(&cluster.nodes[primary].dir);
-    all.iter().for_each(|process| processes::freeze(process.pid));
+    let frozen = processes::freeze_all(all.iter().map(|process| process.pid));
     tokio::time::sleep(Duration::from_secs(9)).await;
-    all.iter().for_each(|process| processes::thaw(process.pid));
+    frozen.into_iter().for_each(processes::thaw);
     clients.await_writes(&cluster).await;
     await_healthy(&cluster, primary).await;
     for (node, from) in cluster.nodes.iter().zip(logs) {

@@ -550,11 +550,7 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
     };
     second.until("all members stream", RETURN_S, fit).await;
     // Only the standby leader receives the last row.
-    for process in second.nodes[leader].postgres.processes() {
-        if process.title().contains("walsender") {
-            processes::freeze(process.pid);
-        }
-    }
+    second.nodes[leader].postgres.freeze_senders();
     source.postgres.sql("INSERT INTO rows VALUES (1)").await.unwrap();
     let token = "SELECT system_identifier || ':1:' || pg_current_wal_flush_lsn() FROM pg_control_system()";
     let site = second.nodes[leader].rest.get_json("/site").await.unwrap();

@@ -84,11 +84,7 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
     }
     let clients = Clients::start(&cluster).await;
     // From here on only the primary has its new WAL, so no commit is acknowledged.
-    for process in cluster.nodes[old].postgres.processes() {
-        if process.title().contains("walsender") {
-            processes::freeze(process.pid);
-        }
-    }
+    cluster.nodes[old].postgres.freeze_senders();
     let tail = "SET synchronous_commit = local; CREATE TABLE tail (n int)";
     cluster.nodes[old].postgres.sql(tail).await.unwrap();
     let killed = matriarch_base::clock::boot_ns();
