@@ -8,7 +8,7 @@ use crate::vip::VipLease;
 use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{
-    Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings, VipStatus,
+    Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings,
 };
 use matriarch_core::decide::lease::STOP_MARGIN_MS;
 use matriarch_core::node::LeaderAnswer;
