@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: help demo test test-full test-long test-versions test-compat test-drivers test-watchdog test-ansible check lint release deb rpm tarball
+.PHONY: help demo test test-damage test-full test-long test-versions test-compat test-drivers test-watchdog test-ansible check lint release deb rpm tarball
 .PHONY: bench bench-all bench-sites chaos chaos-sim soak harness prepare
 
 # MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
@@ -71,6 +71,12 @@ test-long: prepare
 	  --ignored --nocapture --test-threads 1 $(if $(DUMP),a_dump_is,$(or $(ONLY),upgrade restore_) --skip a_dump_is)
 	$(if $(ONLY)$(DUMP),,.ci/prepare chaos && $(call daemon,integration) cargo test --workspace --test system --locked -- \
 	  --ignored --test-threads 1 documentation::)
+
+## Damage running clusters at random, and compare the verdict of the rehearsals with what reboots and a failover then show (100 minutes).
+## SEED_RANGE="7 20" selects the first and the last seed. Requires root.
+test-damage: prepare
+	$(call build_daemon,integration)
+	$(call daemon,integration) .ci/damage $(or $(SEED_RANGE),1 300)
 
 ## Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
 ## through a proxy that moves the session (10 minutes). STREAMS=500 runs fewer streams.

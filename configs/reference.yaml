@@ -340,8 +340,12 @@ bootstrap:
     switchover_grace: 5
     # Time a primary may fail a self-test (a disk write, a query, a new connection, or replication to its standbys) before it is replaced. Seconds; 0 disables all replacements of a running primary except for disk errors. If not set, it is at least ttl.
     primary_hang_timeout: 10
-    # Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
+    # Minimum time between two replacements of a running primary because of the same kind of fault. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
     primary_hang_cooldown: 10min
+    # How often each member verifies the checksums of all its pages. Seconds; 0 means only on request and after a checksum failure.
+    scrub_interval: 7d
+    # How much a scrub reads per second, from 32kB to 1GB. Bytes.
+    scrub_max_rate: 50MB
     # How long a standby that gets none of the primary's new WAL, or neither streams nor reaches a majority of the voters, still takes new readers from the proxy and the health probes. Seconds; 0 means without a limit, so that it serves data of any age.
     standby_isolation_timeout: 10
     # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.

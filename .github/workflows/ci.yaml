@@ -36,6 +36,7 @@ jobs:
         target:
           - chaos MINUTES=20
           - test-compat FROM=8792efeb # version 0.10.0
+          - test-damage
           - test-long
           - test-versions VERSIONS="13 14"
           - test-versions VERSIONS="15 16"

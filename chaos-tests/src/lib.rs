@@ -42,6 +42,7 @@ pub mod clients;
 pub mod cluster;
 pub mod connections;
 pub mod cpu_load;
+pub mod damage;
 pub mod disk;
 pub mod freezer;
 pub mod generated;

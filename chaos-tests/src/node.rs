@@ -56,6 +56,8 @@ pub struct Node {
     host: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
     pub(crate) is_service: bool,
+    /// The user and group of its daemons, if not those of the test.
+    user: Option<(u32, u32)>,
 }
 
 impl Node {
@@ -79,6 +81,7 @@ impl Node {
             pgbouncer: None,
             host,
             is_service: false,
+            user: None,
         }
     }
 
@@ -87,6 +90,19 @@ impl Node {
         assert!(self.daemon.is_none(), "{} is started twice", self.name);
         self.start_pgbouncer();
         self.daemon = Some(self.spawn(&self.binary(), Some("run"), &self.file(), &self.log_path()));
+    }
+
+    /// Has its daemons run as PostgreSQL's user, as under the systemd unit. That user may have no access to the build directory.
+    pub fn run_as_postgres(&mut self) {
+        self.user = crate::cluster::postgres_ids().map(|(uid, gid)| (uid.as_raw(), gid.as_raw()));
+        let binary = matriarch_binary();
+        let is_open = |path: &Path| {
+            path.metadata()
+                .is_ok_and(|meta| std::os::unix::fs::MetadataExt::mode(&meta) & 1 == 1)
+        };
+        if !binary.ancestors().all(is_open) {
+            self.install(&binary);
+        }
     }
 
     /// Starts PgBouncer if the node has its files and it is not running. It ends with the node's other processes.
@@ -121,6 +137,12 @@ impl Node {
         let mut words = self.host.as_ref().map_or_else(Vec::new, |host| host.prefix());
         if self.is_service {
             words.push("setsid".to_owned());
+        }
+        if let Some((uid, gid)) = self.user {
+            let line = format!(
+                "setpriv --reuid {uid} --regid {gid} --clear-groups --inh-caps +sys_nice --ambient-caps +sys_nice"
+            );
+            words.extend(line.split(' ').map(str::to_owned));
         }
         words.push(binary.display().to_string());
         let mut command = Command::new(&words[0]);

@@ -70,7 +70,9 @@ pub use errors::{AskError, NotLeading, ProposeError, StartError};
 pub use exclusion::is_rejoining;
 pub use group::Group;
 pub use machine::{Halt, Inbox, Machine, Peer};
-pub use matriarch_storage::Reserve;
+pub use matriarch_storage::{
+    Reserve, StorageError, fingerprint as store_fingerprint, verify as verify_store,
+};
 pub use message_sender::MessageSender;
 pub use net::address::{PartnerError, check_partner, listen_addresses};
 pub use net::listen::network;

@@ -66,6 +66,20 @@ impl RequestBody for ReinitBody {
     }
 }
 
+/// `POST /rehearse`.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct RehearseBody {
+    pub(crate) scrub: bool,
+}
+
+impl RequestBody for RehearseBody {
+    fn read(body: &Object) -> Result<Self, Refusal> {
+        Ok(Self {
+            scrub: is_true(body, "scrub"),
+        })
+    }
+}
+
 /// `POST /rolling-restart`.
 #[derive(Debug, PartialEq, Serialize)]
 pub(crate) struct RollingRestartBody {

@@ -11,7 +11,7 @@
 //! an operator on one machine of the cluster can operate all nodes even if requests from other machines are refused.
 
 use super::bodies::{
-    AddMemberBody, BackupAction, BackupBody, BootstrapBody, Object, PromoteBody, ReinitBody,
+    AddMemberBody, BackupAction, BackupBody, BootstrapBody, Object, PromoteBody, RehearseBody, ReinitBody,
     RemoveMemberBody, RequestBody, RestoreBody, RestoreOptions, RollingRestartBody, SiteBody, UpgradeBody,
     number, string,
 };
@@ -176,6 +176,10 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             Ok(Cluster(ClusterRequest::CancelProcedure(id)))
         }),
         ("POST", "reload") => (Nothing, |_| Ok(Node(NodeRequest::Reload))),
+        ("POST", "rehearse") => (Optional, |body| {
+            let RehearseBody { scrub } = RehearseBody::read(body)?;
+            Ok(Node(NodeRequest::Rehearse { scrub }))
+        }),
         ("POST", "restart") => (Optional, |body| {
             let request = Value::Object(body.clone()).to_string();
             Ok(Node(NodeRequest::Restart { request }))
@@ -309,7 +313,10 @@ fn target_member(path: &str) -> Option<(&str, &str)> {
 impl Verb {
     /// Whether the request is for a single node, not for the cluster.
     pub(super) fn is_node_command(&self) -> bool {
-        matches!(self.segment.as_str(), "restart" | "reload" | "reinitialize")
+        matches!(
+            self.segment.as_str(),
+            "restart" | "reload" | "rehearse" | "reinitialize"
+        )
     }
 
     /// Executes the request of `client`, or returns the refusal. Either is logged.

@@ -5,7 +5,9 @@ use std::fmt::Write;
 const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Monitoring",
-        &["status", "list", "topology", "explain", "history", "version"],
+        &[
+            "status", "rehearse", "list", "topology", "explain", "history", "version",
+        ],
     ),
     (
         "Operation",

@@ -54,7 +54,8 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 17] = [
+const MATRIARCH_ONLY: [&str; 18] = [
+    "rehearse",
     "drill",
     "backup",
     "restore",
@@ -101,6 +102,8 @@ pub enum Command {
     Run(commands::run::Run),
     /// Show the health of the cluster
     Status(At<commands::status::Status>),
+    /// Test now whether each member could be restarted, promoted and followed
+    Rehearse(At<commands::rehearse::Rehearse>),
     /// Show the members of the cluster
     List(At<commands::list::List>),
     /// Show the replication topology
@@ -174,6 +177,9 @@ pub enum Command {
     /// Report a fenced primary to the voters (internal, run by the guard)
     #[command(hide = true)]
     FenceNotice(commands::fence_notice::SendFenceNotice),
+    /// Test a start of the daemon (internal, run by the daemon)
+    #[command(hide = true)]
+    TrialStart(commands::trial_start::TrialStart),
 }
 
 /// A command that asks a cluster: which one may be given before or after the command.
@@ -215,6 +221,8 @@ impl Command {
             Self::Completions(command) => command.execute(definition(console.program), console)?,
             Self::Man(command) => command.execute(definition(console.program), console)?,
             Self::Status(at) => return block_on(at.command.execute(&at.target.or(outer), console)),
+            Self::Rehearse(at) => return block_on(at.command.execute(&at.target.or(outer), console)),
+            Self::TrialStart(command) => return command.execute(console),
             Self::List(at) => asked!(at),
             Self::Topology(at) => asked!(at),
             Self::Switchover(at) => asked!(at),

@@ -3,9 +3,9 @@
 use matriarch_core::cluster::{
     AgedReport, Endpoint, Epoch, EpochClaim, Event, Facts, Fitness, GuardStatus, Incarnation, LeaderStatus,
     LeaseStatus, LocalObservations, Lsn, Measurements, Member, MemberInfo, MemberName, Moment, Monitoring,
-    Origin, PostgresReport, PostgresState, Primacy, Procedure, Promotion, Quorum, RaftStatus, Report,
-    Revision, Role, ServerMeasurements, Settings, State, SyncMode, Tags, Timeline, Upgrade, UpgradePhase,
-    Usage, WalSender, Work,
+    Origin, PostgresReport, PostgresState, Primacy, Procedure, Promotion, Quorum, RaftStatus, RehearsalTimes,
+    Report, Revision, Role, ServerMeasurements, Settings, State, SyncMode, Tags, Timeline, Upgrade,
+    UpgradePhase, Usage, WalSender, Work,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -259,6 +259,7 @@ fn report(node: usize) -> Report {
 }
 
 fn measurements() -> Measurements {
+    let at = Some(Moment(NOW.0 - 5_000));
     let server = ServerMeasurements {
         connections: Usage { used: 12, limit: 97 },
         ..ServerMeasurements::default()
@@ -277,6 +278,13 @@ fn measurements() -> Measurements {
         server: Some(server),
         collations: Some(Default::default()),
         replication_errors: Some(Default::default()),
+        rehearsed: RehearsalTimes {
+            daemon: at,
+            server: at,
+            files: at,
+            databases: at,
+            connections: at,
+        },
         ..Measurements::default()
     }
 }

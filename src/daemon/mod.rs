@@ -16,6 +16,7 @@
 mod releases_test;
 mod reload;
 mod systemd;
+mod trial;
 
 use crate::api::{self, Access, ApiControl, ApiError, ApiOptions, Identity, Operator};
 use crate::certificates::{CertificateWatch, Changes};
@@ -52,6 +53,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use systemd::throttle_restart;
+pub(crate) use trial::trial_start;
 
 /// Time that the REST API gets to finish open responses.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(2);

@@ -354,6 +354,7 @@ impl Driver {
     /// Uses a node file that was read again; a running operation keeps the old one.
     fn renew(&mut self) -> Event {
         let config = self.inputs.renewal.latest_and_update();
+        self.monitor.rehearse(false, clock::now());
         if let Some(ops) = &mut self.parts.ops {
             *ops = ops.renewed(config.clone());
             self.postgres.send_replace(Some(ops.postgres.clone()));
@@ -403,7 +404,17 @@ impl Driver {
                     .spawn(async move { answer.send(requests::check_switchover(observed, ops).await) });
                 Event::Observe
             }
+            NodeRequest::Rehearse { scrub } => {
+                self.monitor.rehearse(scrub, observed.now);
+                let _ = answer.send(cluster::RequestResult::text(
+                    cluster::ResultCode::Accepted,
+                    "rehearsal scheduled",
+                ));
+                Event::Observe
+            }
             NodeRequest::Reload => {
+                // The next start would fail too if the file is refused.
+                self.monitor.rehearse(false, observed.now);
                 let work = async move { answer.send(requests::reload(observed, ops, renewal).await) };
                 self.workers.spawn(work);
                 Event::Observe
@@ -736,12 +747,6 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
         .iter()
         .map(|text| Condition::new(Code::CertificateExpiring, text))
         .collect();
-    found.extend(
-        certificates
-            .unusable
-            .iter()
-            .map(|text| Condition::new(Code::TlsFileUnusable, text)),
-    );
     found.extend(
         parts
             .proxy

@@ -50,6 +50,7 @@ mod volumes;
 
 pub use driver::{Driver, LoopExit, NodeError, NodeParts};
 pub use matriarch_core::node::info;
+pub use monitor::TRIAL_UNKNOWN;
 pub(crate) use operations::upgrade::resume_exchange;
 pub use postgres_ops::PostgresOps;
 

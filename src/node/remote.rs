@@ -74,7 +74,7 @@ impl RemotePoller {
             let mut survey = Survey::default();
             if has_work && let Some(postgres) = postgres {
                 survey.epoch = state.epoch;
-                if let Err(why) = postgres.ensure_pgpass().await {
+                if let Err(why) = postgres.repair_pgpass().await {
                     tracing::debug!("{why}");
                 }
                 if state.primacy.is_standby() {

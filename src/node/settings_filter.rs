@@ -155,15 +155,18 @@ impl SettingsFilter {
         let (last, reported) = {
             let checked = self.checked.lock().await;
             effective.leave_out(&checked.refused);
+            if checked.keeps_hba {
+                effective.pg_hba = None;
+            }
             (checked.last.clone().unwrap_or_default(), checked.waits.clone())
         };
         let filter = self.clone();
         let trial = tokio::task::spawn_blocking(move || filter.trial(&effective)).await;
-        let parameters = trial.map_err(Failure::transient)?.parameters;
+        let trial = trial.map_err(Failure::transient)?;
         match self
             .postgres
             .start_check()
-            .restart(parameters, &last.parameters)
+            .restart(&trial, &last.parameters)
             .await
         {
             Ok(refused) => Ok(Ok(refused

@@ -2,12 +2,15 @@
 
 use matriarch_base::task::OwnedTask;
 use matriarch_core::config::{Pgbouncer, SocketAddress};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 /// Time limit for logging in and for commands that do not wait for clients.
 const DEADLINE: Duration = Duration::from_secs(1);
+/// How long a login may take whose result does not matter.
+const NAMING: Duration = Duration::from_millis(100);
 /// The name of the database that is the console.
 pub(super) const CONSOLE_DATABASE: &str = "pgbouncer";
 
@@ -42,12 +45,7 @@ impl Console {
         if let Some(console) = kept.take().filter(Self::is_open) {
             return Ok(console);
         }
-        let mut config = Config::new();
-        match address {
-            SocketAddress::Path(dir) => config.host_path(dir).port(section.port),
-            SocketAddress::Tcp(host, port) => config.host(host).port(*port),
-        };
-        config.dbname(database).user(&section.username);
+        let mut config = client_config(section, address, database);
         if let Some(password) = &section.password {
             config.password(password.reveal());
         }
@@ -81,6 +79,21 @@ impl Console {
         Ok(outcome)
     }
 
+    /// The host and port of each database, including those that a `*` entry has created.
+    pub(super) async fn hosts(&self) -> io::Result<BTreeMap<String, String>> {
+        let messages = self.client.simple_query("SHOW DATABASES").await;
+        let messages = messages.map_err(|error| io::Error::other(error_message(&error)))?;
+        let entry = |message: &SimpleQueryMessage| {
+            let SimpleQueryMessage::Row(row) = message else {
+                return None;
+            };
+            let [name, host, port] =
+                ["name", "host", "port"].map(|column| row.try_get(column).ok().flatten());
+            Some((name?.to_owned(), format!("{}:{}", host?, port?)))
+        };
+        Ok(messages.iter().filter_map(entry).collect())
+    }
+
     pub(super) async fn pools(&self) -> io::Result<Pools> {
         let messages = self.client.simple_query("SHOW POOLS").await;
         let mut pools = Pools::default();
@@ -102,6 +115,22 @@ impl Console {
         }
         Ok(pools)
     }
+}
+
+fn client_config(section: &Pgbouncer, address: &SocketAddress, database: &str) -> Config {
+    let mut config = Config::new();
+    match address {
+        SocketAddress::Path(dir) => config.host_path(dir).port(section.port),
+        SocketAddress::Tcp(host, port) => config.host(host).port(*port),
+    };
+    config.dbname(database).user(&section.username);
+    config
+}
+
+/// Has PgBouncer create an entry for this database from its `*` entry, which it does before it asks for a password.
+pub(super) async fn name_database(section: &Pgbouncer, address: &SocketAddress, database: &str) {
+    let config = client_config(section, address, database);
+    let _ = tokio::time::timeout(NAMING, config.connect(NoTls)).await;
 }
 
 /// Limits an exchange that does not wait for clients to [`DEADLINE`].

@@ -1,6 +1,6 @@
 //! PgBouncer: pauses clients during a planned stop of the primary, and changes the host it connects to.
 
-use super::console::{CONSOLE_DATABASE, Console, Refusal, with_deadline};
+use super::console::{CONSOLE_DATABASE, Console, Refusal, name_database, with_deadline};
 use super::states::Publisher;
 use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
@@ -21,6 +21,9 @@ const CONNECT_INTERVAL_MS: u64 = 2_000;
 const LOGIN_POLL: Duration = Duration::from_millis(2);
 /// How often a `PAUSE` that waits for clients is checked for having become pointless.
 const PAUSE_POLL: Duration = Duration::from_millis(100);
+
+/// A database for which only the `*` entry of `hosts_file` applies.
+const ANY_DATABASE: &str = "matriarch_read_back";
 
 /// A connection to one PgBouncer.
 pub(super) struct PgbouncerClient {
@@ -163,7 +166,15 @@ impl PgbouncerClient {
                     .map_err(io::Error::other)
             }
             Command::Resume => self.resume().await,
-            Command::Reload(at) => self.reload(at).await,
+            Command::Reload(at) => {
+                let outcome = self.reload(at).await;
+                let why = outcome
+                    .as_ref()
+                    .err()
+                    .map(|why| format!("could not be pointed to the primary at {at}: {why}"));
+                self.publisher.update(|instance| instance.misdirected = why);
+                outcome
+            }
         }
     }
 
@@ -242,10 +253,32 @@ impl PgbouncerClient {
             self.execute(&["RELOAD".to_owned()])
                 .await?
                 .map_err(io::Error::other)?;
+            self.read_back(at).await?;
             tracing::info!("PgBouncer at {} now connects to {at}", self.address);
         }
         self.state.host = Some(at.clone());
         Ok(())
+    }
+
+    /// Checks that PgBouncer has loaded the new host. Before version 1.25, `RELOAD` succeeds even if the file has an error.
+    async fn read_back(&mut self, at: &Endpoint) -> io::Result<()> {
+        let mut names = self.section.databases.clone();
+        if names.is_empty() {
+            name_database(&self.section, &self.address, ANY_DATABASE).await;
+            names.push(ANY_DATABASE.to_owned());
+        }
+        let console = self.console().await?;
+        let hosts = with_deadline(console.hosts()).await?;
+        self.console = Some(console);
+        let expected = format!("{}:{}", at.host, at.port);
+        match names.iter().find(|name| hosts.get(*name) != Some(&expected)) {
+            None => Ok(()),
+            Some(name) => Err(io::Error::other(format!(
+                "after RELOAD, it connects to {}. Hint: check PgBouncer's log for an error in its configuration, and that this includes \
+                 hosts_file",
+                hosts.get(name).map_or("no host", String::as_str)
+            ))),
+        }
     }
 
     async fn execute(&mut self, statements: &[String]) -> io::Result<Result<(), Refusal>> {

@@ -20,6 +20,8 @@ pub(super) enum Health {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Instance {
     pub(super) health: Health,
+    /// Why its clients do not reach the primary, although it may respond.
+    pub(super) misdirected: Option<String>,
     /// See [`PgbouncerStatus::answered`].
     pub(super) answered: Option<Revision>,
 }
@@ -32,6 +34,7 @@ impl PgbouncerStates {
     /// The state of all together; `None` if there is none.
     pub fn summary(&self) -> Option<PgbouncerStatus> {
         let is_up = |instance: &Instance| match instance.health {
+            _ if instance.misdirected.is_some() => Some(false),
             Health::Unknown => None,
             Health::Down(_) => Some(false),
             Health::Up | Health::Waiting(_) => Some(true),
@@ -46,11 +49,12 @@ impl PgbouncerStates {
     pub fn conditions(&self, has_vip: bool) -> impl Iterator<Item = Condition> {
         self.0.iter().filter_map(move |(address, instance)| {
             let condition = |code, text: &str| Condition::new(code, format!("PgBouncer at {address} {text}"));
-            match &instance.health {
-                Health::Up => None,
-                Health::Unknown => Some(condition(Code::NotMeasured, "has not responded yet")),
-                Health::Waiting(text) => Some(condition(Code::PgbouncerWaiting, text)),
-                Health::Down(text) => Some(condition(Code::PgbouncerDown, text).critical_if(has_vip)),
+            match (&instance.health, &instance.misdirected) {
+                (Health::Down(text), _) => Some(condition(Code::PgbouncerDown, text).critical_if(has_vip)),
+                (_, Some(text)) => Some(condition(Code::PgbouncerDown, text).critical_if(true)),
+                (Health::Up, None) => None,
+                (Health::Unknown, None) => Some(condition(Code::NotMeasured, "has not responded yet")),
+                (Health::Waiting(text), None) => Some(condition(Code::PgbouncerWaiting, text)),
             }
         })
     }

@@ -373,6 +373,7 @@ mod tests {
         let mut facts = facts_of_node1();
         let server = facts.members[1].report.info.postgres.clone();
         let switchover = Switchover {
+            impairment: None,
             failover: false,
             from: None,
             to: None,

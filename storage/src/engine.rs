@@ -80,9 +80,15 @@ fn discard_unfinished_snapshots(log: &Path) -> Result<(), StorageError> {
         .map_err(|error| StorageError::io(log, "remove an unfinished snapshot of the storage engine", &error))
 }
 
-/// Opens a copy of `log` and reads everything in it. Returns an error if something is damaged or missing.
-pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<(), StorageError> {
-    let copy = dir.join("rehearsal");
+/// Opens a copy of `log` and reads everything in it. Returns an error if something is damaged or missing. The copy is made in `scratch`,
+/// or else beside the log.
+pub(crate) fn trial_open(
+    dir: &Path,
+    log: &Path,
+    scratch: Option<&Path>,
+    options: &Options,
+) -> Result<(), StorageError> {
+    let copy = scratch.unwrap_or(dir).join("rehearsal");
     files::remove_dir(&copy)?;
     let database = log.join("db");
     if !database.exists() {
@@ -92,7 +98,9 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
             Some(_) => Err(StorageError::corrupt(&database, "the file is missing")),
         };
     }
-    Reserve::of(dir).make_room(files::size(log).saturating_add(OPEN_BYTES));
+    if scratch.is_none() {
+        Reserve::of(dir).make_room(files::size(log).saturating_add(OPEN_BYTES));
+    }
     files::copy_dir(log, &copy)?;
     discard_unfinished_snapshots(&copy)?;
     let (answer, outcome) = sync_channel(1);

@@ -52,9 +52,11 @@ mod reserve;
 mod sled_wakeup;
 mod snapshots;
 mod store;
+mod verify;
 
 pub use error::StorageError;
 pub use log::{Done, Entry, Log, Meta};
 pub use reserve::Reserve;
 pub use snapshots::{Snapshot, Snapshots};
 pub use store::{Options, Store};
+pub use verify::{fingerprint, verify};

@@ -64,7 +64,7 @@ impl Store {
         let lock = lock(&dir.join("lock"))?;
         let log = dir.join("log");
         if identity::check(dir, cluster)? {
-            engine::trial_open(dir, &log, &options)?;
+            engine::trial_open(dir, &log, None, &options)?;
         } else {
             if log.exists() {
                 return Err(StorageError::corrupt(

@@ -346,7 +346,7 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
     )
     .await;
     holds(&cluster, "while the file has errors").await;
-    let invalid = await_condition(&cluster, Code::HbaInvalid, "line 5").await;
+    let invalid = await_condition(&cluster, Code::CannotStart, "line 5").await;
     assert!(!invalid.message.contains("secret"), "{}", invalid.message);
     restart_proxy(&cluster, proxy).await;
     holds(&cluster, "with errors and a restart of the proxy").await;

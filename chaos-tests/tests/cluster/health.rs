@@ -79,7 +79,7 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         "synchronous_commit is set for role app (local)",
     )
     .await;
-    let text = await_condition(&cluster, observer, 2, Code::ReplicationLoginFailed).await;
+    let text = await_condition(&cluster, observer, 2, Code::CannotReplicate).await;
     assert!(text.contains("password authentication failed"), "{text}");
     let file = cluster.nodes[observer].file().display().to_string();
     for command in ["list", "explain"] {
@@ -147,7 +147,7 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     for (text, codes) in [
         (
             sections + &original,
-            &[Code::TlsFileUnusable, Code::ConfigurationMismatch][..],
+            &[Code::CannotStart, Code::ConfigurationMismatch][..],
         ),
         (original, &[]),
     ] {
@@ -271,7 +271,7 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
         &cluster,
         intact,
         1,
-        &format!("[collation-mismatch] {name}: collation libc xx_XX.UTF-8"),
+        &format!("[collation-mismatch] {name}: its collation libc xx_XX.UTF-8"),
     )
     .await;
     await_status(

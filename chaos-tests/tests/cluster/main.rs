@@ -53,6 +53,7 @@ mod proxy_tls;
 mod quorum;
 mod random_faults;
 mod refused_settings;
+mod rehearsals;
 mod rejoin;
 mod restart;
 mod restore;

@@ -445,7 +445,7 @@ async fn a_standby_that_cannot_reload_its_configuration_is_reported_and_not_prom
     );
     let is_reported = async || {
         let mut conditions = node.rest.conditions().await.into_iter().flatten();
-        conditions.any(|it| it.code == Code::ConfigurationInvalid && it.to_string().contains("base.conf:"))
+        conditions.any(|it| it.code == Code::CannotStart && it.to_string().contains("base.conf:"))
     };
     cluster.until("the condition", RETURN_S, is_reported).await;
     std::fs::write(&file, valid).unwrap();

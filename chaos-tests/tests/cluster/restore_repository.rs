@@ -651,3 +651,31 @@ async fn a_plain_copy_of_the_repository_recovers_every_moment_of_a_random_histor
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_cannot_be_read_for_a_while_is_not_called_damaged() {
+    if !has_pgbackrest() {
+        return;
+    }
+    let mut cluster = TestCluster::new(1, Options::long_lease());
+    cluster.use_repository(None);
+    start(&mut cluster).await;
+    let allow = |pattern: &str, mode: &str| {
+        let mut find = std::process::Command::new("find");
+        find.arg(cluster.dir().join("repository/backup"));
+        let found = find.args([
+            "-type", "f", "-path", pattern, "-print", "-exec", "chmod", mode, "{}", "+",
+        ]);
+        assert!(!found.output().unwrap().stdout.is_empty(), "{pattern}");
+    };
+    for pattern in ["*F/backup.manifest*", "*F/bundle/*"] {
+        // Only a new full backup has all files verified.
+        run(&cluster, 0, 0, &["backup", "now", "--full"]).await;
+        allow(pattern, "0");
+        let (code, output) = cluster.nodes[0].try_command("backup verify").await;
+        assert!(code != 0 && output.contains("Permission denied"), "{output}");
+        allow(pattern, "640");
+        let listed = run(&cluster, 0, 0, &["backup", "list"]).await;
+        assert!(!listed.contains("damaged"), "{listed}");
+    }
+}

@@ -1,6 +1,7 @@
 //! The TLS client configuration: how servers are verified, and the client certificate.
 
 use crate::tls::keys::{check_version, private_key};
+use crate::tls::names::is_issued_to;
 use crate::tls::pinned::Pinned;
 use crate::tls::signatures::signatures_by_provider;
 use matriarch_core::config::{Invalid, Secret};
@@ -137,7 +138,9 @@ impl ServerCertVerifier for Verifier {
         match trusted.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.ignores_name => Ok(ServerCertVerified::assertion()),
+            )) if self.ignores_name || is_issued_to(end_entity, server_name) => {
+                Ok(ServerCertVerified::assertion())
+            }
             verified => verified.map_err(|why| {
                 check_version(end_entity)
                     .err()

@@ -5,6 +5,7 @@
 
 pub mod client;
 pub mod keys;
+pub mod names;
 pub mod pinned;
 mod signatures;
 

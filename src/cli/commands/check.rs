@@ -74,6 +74,7 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
             super::check_cluster::versions(&mut findings, &loaded.config, env);
+            super::check_cluster::capabilities(&mut findings, &loaded.config, env);
             super::check_proxy::login(&mut findings, &loaded.config, env);
             findings
                 .errors

@@ -7,7 +7,8 @@ use crate::cli::{CliError, Cluster, Target, block_on, refused};
 use futures_util::future::join_all;
 use matriarch_core::cluster::level;
 use matriarch_core::config::Config;
-use std::collections::BTreeMap;
+use matriarch_core::health::Health;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -56,4 +57,26 @@ pub(super) fn versions(findings: &mut Findings, config: &Config, env: &BTreeMap<
             )),
         }
     }
+}
+
+/// If this node's daemon is running, reports the capabilities that it has failed. They are warnings, because the file that is checked may
+/// be their remedy.
+pub(super) fn capabilities(findings: &mut Findings, config: &Config, env: &BTreeMap<String, String>) {
+    if !is_in_use(&config.restapi.listen) {
+        return;
+    }
+    let health = block_on(Box::pin(async {
+        let mut client = Client::new(&Target::of_node(&config.path, env)?);
+        let answer = timeout(DEADLINE, client.get("/status")).await;
+        let answer = answer.map_err(|_| refused!("the daemon did not respond"))??;
+        answer.escaped().parse::<Health>("a health report")
+    }));
+    // `versions` has noted a daemon that does not respond.
+    let members = health.into_iter().flat_map(|health| health.members);
+    let own = members
+        .filter(|member| member.name == config.name)
+        .flat_map(|member| member.capabilities);
+    let failures: BTreeSet<String> = own.flat_map(|finding| finding.failures).collect();
+    let warning = |text| format!("the running daemon reports that {text}. Hint: see `matriarch status`");
+    findings.warnings.extend(failures.into_iter().map(warning));
 }

@@ -3,11 +3,10 @@
 use super::check::Findings;
 use crate::certificates::Certificates;
 use matriarch_base::tls::client::verify_server_file;
+use matriarch_base::tls::names::is_issued_to;
 use matriarch_core::cluster::Settings;
 use matriarch_core::config::{self, Config};
 use matriarch_postgres::Postgres;
-use rustls::client::verify_server_name;
-use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use std::collections::BTreeMap;
@@ -144,24 +143,10 @@ fn lacks_usage(file: &Path) -> Option<bool> {
     Some(!usage.server_auth || !usage.client_auth)
 }
 
-/// Whether a certificate is known not to be issued to this host. Like libpq, this also accepts the common name.
+/// Whether a certificate is known not to be issued to this host.
 fn lacks_name(file: &Path, host: &str) -> bool {
-    let lacks = || {
-        let der = CertificateDer::from_pem_file(file).ok()?;
-        let (_, parsed) = X509Certificate::from_der(&der).ok()?;
-        let mut common = parsed
-            .subject()
-            .iter_common_name()
-            .filter_map(|name| name.as_str().ok());
-        let domain = host.split_once('.').map(|(_, domain)| domain);
-        let matches = |name: &str| {
-            name.eq_ignore_ascii_case(host) || (domain.is_some() && name.strip_prefix("*.") == domain)
-        };
-        let name = ServerName::try_from(host).ok()?;
-        Some(
-            !common.any(matches)
-                && verify_server_name(&ParsedCertificate::try_from(&der).ok()?, &name).is_err(),
-        )
-    };
-    lacks().unwrap_or(false)
+    let known = CertificateDer::from_pem_file(file)
+        .ok()
+        .zip(ServerName::try_from(host).ok());
+    known.is_some_and(|(certificate, name)| !is_issued_to(&certificate, &name))
 }

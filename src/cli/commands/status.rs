@@ -106,14 +106,7 @@ impl Status {
 
 /// The first line is complete by itself, because monitoring systems show only that one.
 pub(crate) fn render(health: &Health, style: Style) -> String {
-    let label = |severity: Severity, width: usize| {
-        let text = format!("{:<width$}", severity.as_str().to_uppercase());
-        match severity {
-            Severity::Ok => style.added(&text),
-            Severity::Critical => style.removed(&text),
-            Severity::Warning | Severity::Unknown => style.warning(&text),
-        }
-    };
+    let label = |severity, width| label(severity, width, style);
     let mut codes: Vec<_> = health
         .conditions
         .iter()
@@ -165,6 +158,7 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
             "Restore test",
             health.backups.as_ref().map(|backups| &backups.test_summary),
         ),
+        ("Page checksums", scrubs(&health.members).as_ref()),
         ("Virtual IP", health.vip.as_ref()),
     ] {
         output.extend(line.map(|line| format!("{name:<21} {line}\n")));
@@ -199,10 +193,38 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         };
         let _ = write!(output, "\n{}", table.render());
     }
-    output.push_str(&set_aside(&health.members));
+    output + &set_aside(&health.members) + &conditions(health, style)
+}
+
+fn label(severity: Severity, width: usize, style: Style) -> String {
+    let text = format!("{:<width$}", severity.as_str().to_uppercase());
+    match severity {
+        Severity::Ok => style.added(&text),
+        Severity::Critical => style.removed(&text),
+        Severity::Warning | Severity::Unknown => style.warning(&text),
+    }
+}
+
+/// When each member's pages were last verified.
+fn scrubs(members: &[MemberHealth]) -> Option<String> {
+    let all = Vec::from_iter(
+        members
+            .iter()
+            .filter_map(|it| Some((&it.name, it.scrub_summary.as_ref()?))),
+    );
+    let (_, first) = all.first()?;
+    if all.iter().all(|(_, summary)| summary == first) {
+        return Some((*first).clone());
+    }
+    Some(Vec::from_iter(all.iter().map(|(name, summary)| format!("{name}: {summary}"))).join("; "))
+}
+
+/// The conditions with their hints, after an empty line.
+pub(super) fn conditions(health: &Health, style: Style) -> String {
+    let mut output = String::new();
     for alike in health.conditions.chunk_by(|one, next| one.hint == next.hint) {
         for condition in alike {
-            let severity = label(condition.severity, 0);
+            let severity = label(condition.severity, 0, style);
             let code = condition.code.as_str();
             let _ = write!(output, "\n{severity} [{code}] {}", condition.statement());
         }

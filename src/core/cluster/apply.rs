@@ -39,6 +39,8 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     if KnownRule::named(&command.rule) == Some(KnownRule::Impaired) {
         next.impaired_at_ms = Some(command.at_ms);
         next.impaired_timeline = state.timeline();
+        let kind = next.switchover.as_ref().and_then(|it| it.impairment);
+        next.impaired_by.extend(kind.map(|kind| (kind, command.at_ms)));
     }
     next.lossless_since = lossless_since(state, &next);
     next.prune_wal_checks();

@@ -48,7 +48,10 @@ impl Leveled for ClusterRequest {
 
 impl Leveled for NodeRequest {
     fn level(&self) -> u16 {
-        FIRST_LEVEL
+        match self {
+            Self::Rehearse { .. } => 2,
+            _ => FIRST_LEVEL,
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod apply_check;
 mod apply_switchover;
 pub mod archive;
 pub mod backup;
+pub mod capability;
 pub mod command;
 pub mod condition;
 mod copies;
@@ -50,6 +51,7 @@ pub use backup::{
     RepositorySpace, RepositoryStatus, Restore, RestoreAttempt, RestoreMode, RestorePhase, RestorePlan,
     RestoredCopy, TestedBackup, is_in_future, utc,
 };
+pub use capability::{Assessment, Capability, Finding, PeerErrors, RehearsalTimes, ScrubStatus};
 pub use command::{Act, Command, Outcome, Vote};
 pub use condition::{Code, Condition, Severity, Topic};
 pub use copies::{CopyId, CopyKind, DataMove};

@@ -1,6 +1,7 @@
 //! What a member reports for the health model. Elections use it to prefer a sound member, but their safety does not depend on it.
 
 use super::backup::RepositoryStatus;
+use super::capability::{PeerErrors, RehearsalTimes, ScrubStatus};
 use super::condition::{Condition, Topic};
 use super::ids::{Epoch, MemberName, Revision};
 use core::net::IpAddr;
@@ -87,14 +88,6 @@ impl Monitoring {
         self.installation()?.start_error.as_ref()
     }
 
-    /// See [`ServerMeasurements::is_read_only`]; false without a measurement.
-    pub fn is_read_only(&self) -> bool {
-        self.measurements
-            .as_ref()
-            .and_then(|all| all.server.as_ref())
-            .is_some_and(|it| it.is_read_only)
-    }
-
     /// See [`ServerMeasurements::delays_replay`]; false without a measurement.
     pub fn delays_replay(&self) -> bool {
         let server = self.measurements.as_ref().and_then(|all| all.server.as_ref());
@@ -104,6 +97,12 @@ impl Monitoring {
     /// See [`ServerMeasurements::archiving`].
     pub fn archiving(&self) -> Option<Archiving> {
         self.measurements.as_ref()?.server.as_ref()?.archiving
+    }
+
+    /// Whether its copy of the data is known to be damaged.
+    pub fn has_damaged_data(&self) -> bool {
+        let scrub = self.measurements.as_ref().and_then(|all| all.scrub.as_ref());
+        scrub.is_some_and(|it| it.damage.is_some())
     }
 
     /// See [`Measurements::vip_failure`].
@@ -152,6 +151,16 @@ pub struct Measurements {
     pub collations: Option<Collations>,
     /// The members to which a replication connection fails, with the error; `None` until all were tried.
     pub replication_errors: Option<BTreeMap<MemberName, String>>,
+    /// What else those attempts have shown.
+    pub peer_errors: PeerErrors,
+    /// Why its daemon would not start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub daemon_error: Option<String>,
+    /// When these results were obtained.
+    pub rehearsed: RehearsalTimes,
+    /// `None` without data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubStatus>,
     /// The settings that must be the same on all members with data, because a failover would otherwise change them.
     pub shared_settings: BTreeMap<String, String>,
     /// Why a measurement has failed.
@@ -211,6 +220,9 @@ pub struct Installation {
     /// What the node lacks for a promotion, apart from PostgreSQL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promotion_error: Option<String>,
+    /// Why its data directory cannot be copied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_error: Option<String>,
     /// The parameters whose new values would have to be reverted for a start.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub invalid_parameters: Vec<String>,
@@ -303,6 +315,8 @@ pub struct ServerMeasurements {
     pub archiving: Option<Archiving>,
     /// `None` if they are unknown.
     pub parameters: Option<UnmanagedParameters>,
+    /// The libraries of `shared_preload_libraries` that it runs with; `None` if they are unknown.
+    pub preloaded: Option<BTreeSet<String>>,
     /// Slots whose WAL was removed.
     pub lost_slots: Vec<String>,
     /// The inactive slot that retains the most WAL, with the bytes.
@@ -326,7 +340,7 @@ pub struct ServerMeasurements {
     pub overridden: Vec<String>,
 }
 
-/// The parameters of one member that are set outside the node file and the dynamic configuration.
+/// The parameters of one member that are compared with those of the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UnmanagedParameters {
@@ -335,6 +349,9 @@ pub struct UnmanagedParameters {
     pub altered: BTreeMap<String, String>,
     /// Set in the files that `postgresql.conf` includes; `None` if the node file or the dynamic configuration overrides it.
     pub included: BTreeMap<String, Option<String>>,
+    /// Those of the node file and the dynamic configuration that change what clients get; `None` if they are unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub visible: Option<BTreeMap<String, String>>,
 }
 
 /// The state of the WAL archiver.

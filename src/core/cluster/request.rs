@@ -190,6 +190,11 @@ pub enum NodeRequest {
         /// Whether it is an upgrade in place.
         in_place: bool,
     },
+    /// Repeats the rehearsals of its capabilities now.
+    Rehearse {
+        /// Also verifies the checksums of all pages.
+        scrub: bool,
+    },
     /// Compares the rows of this primary with those of its target instance.
     CompareVersions,
     /// Sends a piece of what an upgrade in place has changed, in base64.

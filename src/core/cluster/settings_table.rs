@@ -57,10 +57,17 @@ macro_rules! settings_table {
                 running primary except for disk errors. If not set, it is at least ttl."]
             primary_hang_timeout_ms: u64 = limit_ms(reader, key, ttl_ms);
 
-            ["primary_hang_cooldown", Seconds, Default("10min"), "Minimum time between two replacements of a running primary because of a \
-                failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator \
-                requests. Seconds."]
+            ["primary_hang_cooldown", Seconds, Default("10min"), "Minimum time between two replacements of a running primary because of the \
+                same kind of fault. It does not delay the failover from a primary that is down or has a disk error, or one that an \
+                operator requests. Seconds."]
             primary_hang_cooldown_ms: u64 = reader.duration_ms(key);
+
+            ["scrub_interval", Seconds, Default("7d"), "How often each member verifies the checksums of all its pages. Seconds; 0 means \
+                only on request and after a checksum failure."]
+            scrub_interval_ms: u64 = reader.duration_ms(key);
+
+            ["scrub_max_rate", Bytes, Default("50MB"), "How much a scrub reads per second, from 32kB to 1GB. Bytes."]
+            scrub_max_rate: u64 = reader.bytes(key);
 
             ["standby_isolation_timeout", Seconds, Default("10"), "How long a standby that gets none of the primary's new WAL, \
                 or neither streams nor reaches a majority of the voters, still takes new readers from the proxy and the health probes. \

@@ -88,6 +88,9 @@ pub struct State {
     /// When the replacement of an impaired primary last began, milliseconds since 1970. It only limits their rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impaired_at_ms: Option<u64>,
+    /// The same for each kind of fault. It only lifts that limit, so an older release may drop it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub impaired_by: BTreeMap<super::Test, u64>,
     /// The timeline at that time. If it is still the current one, that replacement has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impaired_timeline: Option<Timeline>,

@@ -20,6 +20,9 @@ pub struct Switchover {
     pub under_way: Option<SwitchoverUnderWay>,
     /// The revision that recorded it; identifies it.
     pub asked: Revision,
+    /// The kind of fault for which the primary is replaced; see [`State::impaired_by`](super::State::impaired_by).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub impairment: Option<super::Test>,
 }
 
 /// A scheduled wall-clock time; only the leader compares it, in order to begin.

@@ -1,4 +1,5 @@
-//! The parameters that are set outside the node file and the dynamic configuration, and can therefore differ between members unnoticed.
+//! The parameters that must not differ between members: those that are set outside the node file and the dynamic configuration, where a
+//! difference goes unnoticed, and those that change what clients get.
 
 use super::redaction::shown_parameter;
 use super::units;
@@ -23,17 +24,28 @@ const LOCAL_SUFFIXES: [&str; 4] = ["_dir", "_directory", "_file", "_filename"];
 const DIGEST: char = '#';
 
 impl UnmanagedParameters {
-    /// Selects the values to compare. `managed` has those of the node file and the dynamic configuration.
+    /// Selects the values to compare. `managed` has those of the node file and the dynamic configuration, and `visible` names the
+    /// parameters that change what clients get.
     pub fn new(
         included: &BTreeMap<String, String>,
         managed: &BTreeMap<String, String>,
         altered: &BTreeMap<String, String>,
+        visible: &BTreeSet<String>,
     ) -> Self {
         let is_shared = |(name, _): &(&String, &String)| !is_local(name);
         let changes =
             |(name, value): &(&String, &String)| managed.get(*name).or(included.get(*name)) != Some(value);
         let included = included.iter().filter(is_shared);
+        let visible = managed
+            .iter()
+            .filter(is_shared)
+            .filter(|(name, _)| visible.contains(*name));
         Self {
+            visible: Some(
+                visible
+                    .map(|(name, value)| (name.clone(), comparable(name, value)))
+                    .collect(),
+            ),
             altered: altered
                 .iter()
                 .filter(is_shared)
@@ -54,13 +66,27 @@ impl UnmanagedParameters {
     /// The parameters that differ, each with a description of this member's value and of the other's.
     pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a String, [String; 2])> {
         let both = [self, other];
-        let names = both
+        // A release that does not report them leaves them unknown.
+        let is_known = both.iter().all(|all| all.visible.is_some());
+        let visible = both
             .iter()
-            .flat_map(|all| all.altered.keys().chain(all.included.keys()));
-        BTreeSet::from_iter(names).into_iter().filter_map(move |name| {
+            .filter_map(|all| all.visible.as_ref())
+            .flat_map(BTreeMap::keys);
+        let visible = if is_known {
+            visible.collect()
+        } else {
+            BTreeSet::new()
+        };
+        let mut names = visible.clone();
+        names.extend(
+            both.iter()
+                .flat_map(|all| all.altered.keys().chain(all.included.keys())),
+        );
+        names.into_iter().filter_map(move |name| {
             let is_managed = both.iter().all(|all| !all.altered.contains_key(name))
                 && both.iter().any(|all| all.included.get(name) == Some(&None));
-            (!is_managed && self.value(name).map(canonical) != other.value(name).map(canonical))
+            let may_differ = is_managed && !visible.contains(name);
+            (!may_differ && self.value(name).map(canonical) != other.value(name).map(canonical))
                 .then(|| (name, both.map(|all| all.describe(name))))
         })
     }
@@ -72,12 +98,19 @@ impl UnmanagedParameters {
 
     fn value(&self, name: &str) -> Option<&str> {
         let included = || self.included.get(name)?.as_ref();
-        self.altered.get(name).or_else(included).map(String::as_str)
+        let value = self.altered.get(name).or_else(|| self.managed(name));
+        value.or_else(included).map(String::as_str)
+    }
+
+    fn managed(&self, name: &str) -> Option<&String> {
+        self.visible.as_ref()?.get(name)
     }
 
     fn describe(&self, name: &str) -> String {
         let place = if self.altered.contains_key(name) {
             "by ALTER SYSTEM"
+        } else if self.managed(name).is_some() {
+            "in the node file or the dynamic configuration"
         } else {
             "in an included file"
         };
@@ -135,7 +168,12 @@ mod tests {
             .split('|')
             .map(|place| setting(place).into_iter().collect())
             .collect();
-        UnmanagedParameters::new(&places[0], &places[1], &places[2])
+        UnmanagedParameters::new(
+            &places[0],
+            &places[1],
+            &places[2],
+            &["search_path".to_owned()].into(),
+        )
     }
 
     #[test]
@@ -143,6 +181,13 @@ mod tests {
         for (one, other, expected) in [
             ("||jit=off", "||", "'off', set by ALTER SYSTEM / not overridden"),
             ("||work_mem=8MB", "||work_mem=8192kB", ""),
+            ("|work_mem=8MB|", "||", ""),
+            ("|search_path=app|", "search_path=app||", ""),
+            (
+                "|search_path=app|",
+                "||",
+                "'app', set in the node file or the dynamic configuration / not overridden",
+            ),
             ("||lock_timeout=1min", "lock_timeout=60s||", ""),
             (
                 "jit=off||",

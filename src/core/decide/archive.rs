@@ -658,7 +658,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
     let to = choose_candidate(view, None).ok()?;
     let reason =
         format!("the WAL archive holds timeline {timeline} of another server; switching over to {to}");
-    switchover::request(view, to, reason)
+    switchover::request(view, to, None, reason)
 }
 
 /// Why only an operator may have this member promoted: the primary's disk is full of WAL that is not archived, the next

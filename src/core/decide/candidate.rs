@@ -1,16 +1,16 @@
 //! Promotion candidates: who may be promoted, in which order, and why each other member may not.
 //!
-//! Order: furthest WAL position, then members that pass their self-tests and have no known defect,
+//! Order: furthest WAL position, then members that pass their self-tests and have failed no capability,
 //! then those whose daemon can log in to PostgreSQL, then those that have the logical
 //! slots, then those at the preferred site, then `failover_priority`, least replay lag and name.
 //! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
 use super::archive::last_free_disk;
-use super::defects::{self, Defect};
+use super::capabilities::{self, Effect};
 use super::rules::healthy_epoch;
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
-use crate::cluster::{FAILED_MS, Fitness, Lsn, MemberName, Refusal, Test, WalEnd, refusal};
+use crate::cluster::{Capability, FAILED_MS, Fitness, Lsn, MemberName, Refusal, Test, WalEnd, refusal};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.
@@ -125,8 +125,8 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
 }
 
 /// Orders members by what speaks against them as primary, least first.
-pub(super) fn doubts(view: &View<'_>, name: &MemberName) -> (bool, Option<Defect>) {
-    (is_doubtful(view, name), defects::worst(view, name))
+pub(super) fn doubts(view: &View<'_>, name: &MemberName) -> (bool, Option<(Effect, Capability)>) {
+    (is_doubtful(view, name), capabilities::rank(view, name))
 }
 
 /// Whether clients might not reach this member as primary. If it cannot reach the virtual IP, that counts only in favor of another standby
@@ -235,17 +235,17 @@ fn check_eligibility<'a>(
     {
         return Err(refusal!("{why}"));
     }
-    if checks != Checks::Essential
-        && let Some(why) = super::collation::mismatch(view.state, name)
-    {
-        return Err(refusal!("{why}"));
-    }
     let received = view.fresh(name).ok_or_else(|| refusal!("it is unreachable"))?;
     if received.report.info.incarnation != member.info.incarnation {
         return Err(refusal!("its data directory is new and not registered yet"));
     }
-    if let Some(why) = &received.report.unpromotable {
-        return Err(refusal!("{why}"));
+    let least = match checks {
+        Checks::All => Effect::RequireOperator,
+        Checks::ButLag => Effect::RefuseSwitchover,
+        Checks::Essential => Effect::Exclude,
+    };
+    if let Some(defect) = capabilities::worst(view, name, least) {
+        return Err(refusal!("{}", defect.text));
     }
     let counts = !view.state.sync.is_on() || view.state.sync.counts(name, member.info.incarnation);
     if !counts && checks != Checks::Essential && !sites::is_local_standby(view.state, view.settings, name) {

@@ -3,7 +3,7 @@
 
 use super::rules::{Verdict, healthy_epoch, propose};
 use super::view::View;
-use crate::cluster::{Act, Collations, MemberName, State};
+use crate::cluster::{Act, Collations, MemberName};
 
 /// The rule: records a difference, or its end. A missing measurement changes nothing.
 pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
@@ -48,12 +48,4 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
 
 fn measured<'a>(view: &'a View<'_>, name: &MemberName) -> Option<&'a Collations> {
     view.fresh(name)?.report.monitoring.collations()
-}
-
-/// Why this member is not promoted automatically, if it is for its collations.
-pub(super) fn mismatch(state: &State, name: &MemberName) -> Option<String> {
-    let collation = state.collation_mismatches.get(name)?;
-    Some(format!(
-        "its collation {collation} sorts differently from the primary's"
-    ))
 }

@@ -26,6 +26,7 @@
 
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};
+use super::capabilities::{self, Effect};
 use super::redo;
 use super::rules::{Verdict, next_timeline, prefers_restart, promote, propose, wait};
 use super::sites;
@@ -322,11 +323,16 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
     let may = !member.is_witness()
         && !view.state.is_removed(name)
         && tags.allow_promotion()
-        && last_free_disk(view, name).is_none()
-        && (!view.state.collation_mismatches.contains_key(name) || switchover::preferred(view) == Some(name));
-    let counts = may && has_agreed_history(view, member);
+        && last_free_disk(view, name).is_none();
+    let least = if switchover::preferred(view) == Some(name) {
+        Effect::Exclude
+    } else {
+        Effect::RequireOperator
+    };
+    if !may || !has_agreed_history(view, member) || capabilities::worst(view, name, least).is_some() {
+        return None;
+    }
     view.fresh(name)
-        .filter(|received| counts && received.report.unpromotable.is_none())
 }
 
 /// Whether the member's WAL can be compared with that of the others by its end. A copy outside the quorums proves nothing about
@@ -433,7 +439,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     let preferred = switchover::preferred(view);
     let best = candidates.iter().filter(able);
     // Each of them has every acknowledged commit, so a defect outweighs more WAL.
-    let order = |name: &MemberName| (Some(name) != preferred, super::defects::worst(view, name));
+    let order = |name: &MemberName| (Some(name) != preferred, capabilities::rank(view, name));
     if let Some(best) = best.min_by_key(|candidate| order(&candidate.member.info.name)) {
         let name = &best.member.info.name;
         if let Some(awaited) = awaited_at_preferred_site(view, epoch)

@@ -12,7 +12,7 @@
 //! unsafe.
 
 use super::candidate::{candidates, is_doubtful, rank};
-use super::defects;
+use super::capabilities;
 use super::fence;
 use super::rules::{Verdict, propose};
 use super::switchover;
@@ -46,6 +46,7 @@ pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
         failover: !needs_switchover(view, found.test),
         from: Some(holder.clone()),
         under_way: Some(SwitchoverUnderWay { epoch, to }),
+        impairment: Some(kind(found.test)),
         ..Switchover::default()
     };
     propose(Act::RequestSwitchover(switchover), reason)
@@ -68,9 +69,9 @@ fn replace_unusable(view: &View<'_>) -> Option<Verdict> {
     if !running.all(|it| Activity::Switchover.may_overlap(Activity::of(&it.work))) {
         return None;
     }
-    check_cooldown(view).ok()?;
+    check_cooldown(view, Test::Other).ok()?;
     let to = candidates(view).into_iter().find_map(|candidate| {
-        if !defects::has_usable_databases(&view.fresh(&candidate.name)?.report) {
+        if !capabilities::has_usable_databases(&view.fresh(&candidate.name)?.report) {
             return None;
         }
         switchover::choose_candidate(view, Some(&candidate.name)).ok()
@@ -79,7 +80,7 @@ fn replace_unusable(view: &View<'_>) -> Option<Verdict> {
         "database {database} cannot be used on primary {}: {why}; replacing it",
         primary.member()
     );
-    switchover::request(view, to, reason)
+    switchover::request(view, to, Some(Test::Other), reason)
 }
 
 /// Why an impaired primary is not replaced.
@@ -160,7 +161,13 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
     test == Test::ClientLink && !(is_overdue && view.state.sync.is_on())
 }
 
-fn check_cooldown(view: &View<'_>) -> Result<(), Refusal> {
+/// The kind of fault that a test finds. An overloaded server fails queries and logins alike.
+fn kind(test: Test) -> Test {
+    if test == Test::Login { Test::Query } else { test }
+}
+
+/// The cooldown keeps a fault that follows the role from moving it again and again. It does not apply to a fault of another kind.
+fn check_cooldown(view: &View<'_>, kind: Test) -> Result<(), Refusal> {
     let state = view.state;
     let has_failed = state
         .impaired_timeline
@@ -169,10 +176,17 @@ fn check_cooldown(view: &View<'_>) -> Result<(), Refusal> {
         ms if has_failed => ms.min(RETRY_MS),
         ms => ms,
     };
-    if state
-        .impaired_at_ms
-        .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
-    {
+    // An older release does not record the kind.
+    let is_kind_known = state
+        .impaired_by
+        .values()
+        .any(|at| Some(*at) == state.impaired_at_ms);
+    let last_ms = if is_kind_known && !has_failed {
+        state.impaired_by.get(&kind).copied()
+    } else {
+        state.impaired_at_ms
+    };
+    if last_ms.is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms) {
         return Err(refusal!(
             "another replacement began less than {} s ago{}. Hint: run `matriarch failover --candidate NAME`",
             cooldown_ms / 1_000,
@@ -206,7 +220,7 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         return Err(refusal!("a {} is already in progress", switchover.word()));
     }
     if under_way.is_none() {
-        check_cooldown(view)?;
+        check_cooldown(view, kind(test))?;
     }
     let is_sound = |report: &&Report| {
         Test::OF_A_PRIMARY.into_iter().all(|test| report.passes(test))

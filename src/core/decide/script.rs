@@ -142,6 +142,7 @@ impl Scenario {
                 streamed_at: START,
                 steady_since: START,
                 ended_at: None,
+                last_measured: None,
             };
             scenario.heard.insert((*name).into(), received);
         }
@@ -276,6 +277,12 @@ impl Scenario {
                 }
             }
             "impaired" => self.state.impaired_at_ms = Some(self.wall_ms - number(value)),
+            "impaired_by" => {
+                let kind = serde_json::from_value(value.into()).unwrap();
+                self.state
+                    .impaired_by
+                    .insert(kind, self.state.impaired_at_ms.unwrap());
+            }
             "unreplaced" => self.state.impaired_timeline = self.state.timeline(),
             "min" => self.state.min_wal = Some(wal_end(value)),
             "inherited" => self.state.inherited_wal = Some(wal_end(value)),
@@ -369,6 +376,7 @@ impl Scenario {
             return;
         }
         let mut switchover = Switchover {
+            impairment: None,
             failover: false,
             from: None,
             to: None,

@@ -50,10 +50,18 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "refused_by" => {
+            let all = std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
+            let errors = value
+                .split(',')
+                .map(|name| (name.into(), "no pg_hba.conf entry".to_owned()));
+            all.replication_errors = Some(errors.collect());
+        }
         "defect" => {
             let all = std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
             all.installation.get_or_insert_default().start_error =
                 (value == "start").then(|| "no binaries".to_owned());
+            all.scrub.get_or_insert_default().damage = (value == "pages").then(|| "base/5/16384".to_owned());
             let databases = all.collations.insert(Default::default());
             databases.is_lasting = value == "locale";
             databases.unusable.extend(

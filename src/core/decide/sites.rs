@@ -88,7 +88,7 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
         "{to} at the preferred site {site} has been streaming for {} s; switching over to it",
         period_ms / 1_000
     );
-    switchover::request(view, to, reason)
+    switchover::request(view, to, None, reason)
 }
 
 /// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that are impaired, or reach

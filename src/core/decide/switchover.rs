@@ -26,12 +26,12 @@
 //! state does the cluster wait for an operator.
 
 use super::candidate::{self, Candidate};
-use super::defects::{self, Defect};
 use super::fence;
 use super::rules::{Verdict, healthy_epoch, promote, propose, wait};
 use super::view::{ReceivedReport, View, streams};
 use crate::cluster::{
-    Act, MemberName, Moment, PostgresState, PreparationReport, Role, Switchover, SwitchoverUnderWay, WalEnd,
+    Act, MemberName, Moment, PostgresState, PreparationReport, Role, Switchover, SwitchoverUnderWay, Test,
+    WalEnd,
 };
 
 /// How long to wait for the candidate once the primary is down: a clean stop has already sent it all WAL.
@@ -228,11 +228,17 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
 }
 
 /// Starts a switchover from the healthy primary that no operator has requested.
-pub(super) fn request(view: &View<'_>, to: MemberName, reason: String) -> Option<Verdict> {
+pub(super) fn request(
+    view: &View<'_>,
+    to: MemberName,
+    impairment: Option<Test>,
+    reason: String,
+) -> Option<Verdict> {
     let (holder, epoch) = view.state.primacy.held()?;
     let switchover = Switchover {
         from: Some(holder.clone()),
         under_way: Some(SwitchoverUnderWay { epoch, to }),
+        impairment,
         ..Switchover::default()
     };
     propose(Act::RequestSwitchover(switchover), reason)
@@ -258,7 +264,6 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         let received = view.fresh(name);
         epoch.is_none_or(|epoch| received.is_some_and(|received| streams(&received.report, epoch)))
     };
-    let is_unusable = |name: &MemberName| defects::worst(view, name) == Some(Defect::UnusableDatabase);
     let Some(to) = to else {
         // The primary sends the rest of its WAL before it stops, so the links and the site count more than the position.
         let mut all = candidate::switchover_candidates(view);
@@ -271,7 +276,6 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         let ready = all
             .into_iter()
             .filter(|candidate| candidate.has_streamed && connected(&candidate.name))
-            .filter(|candidate| !is_unusable(&candidate.name))
             .map(|candidate| check_slots(view, &candidate.name));
         return ready.min_by_key(Result::is_err).unwrap_or_else(|| {
             let mut members = view.state.members.keys();
@@ -284,7 +288,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
     };
     let why = candidate::why_not_for_switchover(view, to)
         .or_else(|| (!connected(to)).then(|| NO_STREAM.to_owned()));
-    match why.or_else(|| is_unusable(to).then(|| "one of its databases cannot be used".to_owned())) {
+    match why {
         None => check_slots(view, to),
         Some(why) => Err(NotReady {
             why: format!("{to} cannot be promoted: {why}"),

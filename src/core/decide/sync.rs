@@ -25,14 +25,14 @@
 //! announces its stop is dropped at once. Without any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then
 //! no commit is acknowledged. The last standbys are kept while the primary itself is the suspect (`impaired.rs`).
 
-use super::defects::{Defect, defects};
+use super::capabilities::Capabilities;
 use super::impaired;
 use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{
-    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Report, Settings, State,
-    Sync, SyncMode, Tags, Test,
+    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Settings, Sync, SyncMode,
+    Tags, Test,
 };
 use std::cmp::Reverse;
 
@@ -386,9 +386,9 @@ fn choose_quorum(
         remote => found.truncate(remote.max(most as usize)),
     }
     let report = |name: &MemberName| Some(&view.reports.get(name)?.report);
-    let is_sound = |member: &Member| {
-        report(&member.info.name).is_some_and(|own| !is_avoided(view.state, own, report(primary)))
-    };
+    let capabilities = Capabilities::of(view);
+    let is_sound =
+        |member: &Member| report(&member.info.name).is_some_and(|own| !capabilities.is_avoided(own));
     if found.iter().filter(|(member, ..)| is_sound(member)).count() >= most as usize {
         found.retain(|(member, ..)| is_sound(member));
     }
@@ -414,15 +414,6 @@ fn choose_quorum(
         members,
         count,
     }
-}
-
-/// Whether a standby acknowledges commits only while the others are too few. It should not be promoted, and an election could need its WAL.
-pub fn is_avoided(state: &State, standby: &Report, primary: Option<&Report>) -> bool {
-    state.collation_mismatches.contains_key(standby.member())
-        || standby.unpromotable.is_some()
-        || defects(standby, primary)
-            .iter()
-            .any(|(defect, _)| *defect >= Defect::MissingLibrary)
 }
 
 /// Whether a member may acknowledge commits. One that may never be promoted does not: an election could need its

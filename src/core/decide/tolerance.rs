@@ -2,7 +2,7 @@
 //!
 //! The other members are assumed to do their duty: a standby promises when it is fenced, and keeps the WAL that it has reported.
 
-use super::defects::{Defect, defects};
+use super::capabilities::{Baseline, Capabilities, Effect};
 use super::rules::{Verdict, plan};
 use super::view::{ReceivedReport, View, last_lsn};
 use crate::cluster::apply::apply;
@@ -23,6 +23,7 @@ pub fn outage_without(
     reports: &BTreeMap<&MemberName, &Report>,
 ) -> Option<String> {
     let primary = state.primacy.holder().and_then(|name| reports.get(name)).copied();
+    let before = state;
     let mut state = State {
         switchover: None,
         events: Vec::new(),
@@ -42,6 +43,7 @@ pub fn outage_without(
                 streamed_at: at,
                 steady_since: now,
                 ended_at: None,
+                last_measured: None,
             },
         )
     };
@@ -109,9 +111,14 @@ pub fn outage_without(
         .primacy
         .holder()
         .filter(|name| primary.is_some_and(|it| it.member() != *name));
-    let defect = next.and_then(|name| defects(reports.get(name)?, primary).pop());
-    if let Some((name, (Defect::MissingLibrary | Defect::UnusableDatabase, why))) = next.zip(defect) {
-        return Some(format!("{name} would be promoted, but {why}"));
+    let remaining = reports
+        .values()
+        .copied()
+        .filter(|report| !lost.contains(&report.member()));
+    let capabilities = Capabilities::new(before, primary.and_then(Baseline::of), remaining);
+    let defect = next.and_then(|name| capabilities.worst(reports.get(name)?, Effect::Avoid));
+    if let Some((name, defect)) = next.zip(defect) {
+        return Some(format!("{name} would be promoted, but {}", defect.text));
     }
     // A delayed standby follows a new primary only after its delay.
     let follows = |name: &&MemberName| !reports.get(name).is_some_and(|it| it.monitoring.delays_replay());

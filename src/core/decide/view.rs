@@ -23,6 +23,8 @@ pub struct ReceivedReport {
     pub steady_since: Moment,
     /// When the member first reported that its current epoch has ended.
     pub ended_at: Option<Moment>,
+    /// Its last measurements of a running server, if the newest report has none.
+    pub last_measured: Option<std::sync::Arc<crate::cluster::Measurements>>,
 }
 
 impl ReceivedReport {

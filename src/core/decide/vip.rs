@@ -133,6 +133,7 @@ mod tests {
                 streamed_at: Moment(0),
                 steady_since: Moment(0),
                 ended_at: None,
+                last_measured: None,
             };
             ((*name).into(), received)
         };

@@ -3,7 +3,7 @@
 use super::{Evidence, list, running, server, size};
 use crate::cluster::{ArchiverStatus, Archiving, Code, Condition, Failure, PostgresReport, Report, SyncMode};
 use crate::decide::sites::is_local_standby;
-use crate::decide::sync::{is_avoided, may_acknowledge};
+use crate::decide::sync::may_acknowledge;
 use crate::decide::sync_defaults::{self, MODE, REDUNDANT, STRICT, lacks};
 
 /// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
@@ -277,7 +277,7 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
     let should_count = settings.synchronous_mode == SyncMode::Quorum
         && !state.primacy.is_standby()
         && state.member(name).is_some_and(may_acknowledge)
-        && !is_avoided(state, report, evidence.leader())
+        && !evidence.capabilities().is_avoided(report)
         && !is_local_standby(state, settings, name)
         && !state.is_removed(name);
     let counts = state

@@ -1,10 +1,9 @@
 //! Which further failure would the cluster survive?
 
-use super::{Evidence, list, measurements, running, server, size};
+use super::{Evidence, list, running, server, size};
 use crate::cluster::{
     Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic,
 };
-use crate::decide::defects::{Defect, defects};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::redo;
 use crate::decide::slots::is_promotable;
@@ -128,16 +127,8 @@ pub(super) fn doubt<'a>(evidence: &Evidence<'_>, found: &'a [Condition]) -> Opti
             member.is_some_and(|it| is_promotable(it) && state.primacy.holder() != Some(&it.info.name));
         match condition.code {
             Code::NotMeasured => matches!(evidence.topic(condition), Topic::All | Topic::Failover),
-            Code::ConfigurationInvalid => true,
             Code::DiskSpaceLow => condition.severity == Severity::Critical,
-            Code::CannotArchive
-            | Code::CannotServe
-            | Code::ConfigurationMismatch
-            | Code::HbaMismatch
-            | Code::LibraryMissing
-            | Code::RepositoryUnusable => is_successor,
-            Code::DatabaseUnusable | Code::ProxyRuleUnusable | Code::PgbouncerWaiting => false,
-            code => prevents_prediction(condition) || (code.topic() == Topic::Writes && is_successor),
+            code => prevents_prediction(condition) || (code.is_unpredictable() && is_successor),
         }
     })
 }
@@ -185,8 +176,8 @@ pub(super) fn predict_time(
     Some((total_ms, text))
 }
 
-/// Reports what a member lacks for the work of a primary.
-pub(super) fn check_defects(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
+/// Reports a delayed standby that commits would wait for.
+pub(super) fn check_delay(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
     let facts = evidence.facts;
     let is_needed = facts.settings.synchronous_mode_strict
         && facts.state.sync.is_on()
@@ -194,18 +185,6 @@ pub(super) fn check_defects(evidence: &Evidence<'_>, report: &Report, found: &mu
     if is_needed && server(report).is_some_and(|it| it.delays_replay) {
         let text = "recovery_min_apply_delay is set there, so after a change of primary, commits could wait for that long";
         found.push(Condition::new(Code::CannotServe, text));
-    }
-    for (defect, text) in defects(report, evidence.leader()) {
-        found.push(match defect {
-            Defect::CannotStart => Condition::new(Code::CannotStart, text),
-            Defect::CannotArchive | Defect::CannotServe if !report.info.tags.allow_promotion() => continue,
-            Defect::CannotArchive => Condition::new(Code::CannotArchive, text),
-            Defect::CannotServe => Condition::new(Code::CannotServe, text),
-            Defect::MissingLibrary => Condition::new(Code::LibraryMissing, text),
-            Defect::UnusableDatabase => {
-                Condition::quoting(Code::DatabaseUnusable, text).critical_if(evidence.is_leader(report))
-            }
-        });
     }
 }
 
@@ -271,23 +250,6 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         ),
         Some(why) => add(Code::NotPromotable, format!("cannot be promoted: {why}")),
         None => {}
-    }
-    let errors = measurements(report).and_then(|all| all.replication_errors.as_ref());
-    let is_up = |name: &MemberName| {
-        evidence
-            .reports
-            .get(name)
-            .and_then(|other| running(other))
-            .is_some()
-    };
-    if let Some((to, error)) = errors.into_iter().flatten().find(|(to, _)| is_up(to)) {
-        add(
-            Code::ReplicationLoginFailed,
-            format!(
-                "could not open a replication connection to {to}, which it needs after a failover or \
-                 restart: {error}"
-            ),
-        );
     }
 }
 

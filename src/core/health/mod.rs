@@ -4,6 +4,7 @@
 //! A new condition is a row in [`crate::cluster::condition`], a check in the file of its topic, and a section in `docs/runbook.md`.
 
 mod backup;
+mod capabilities;
 mod contact;
 mod durability;
 mod failover;
@@ -23,6 +24,7 @@ use crate::cluster::{
     Code, Condition, Facts, Measurements, MemberName, Moment, PostgresReport, PostgresState, Report,
     ServerMeasurements, Severity, Topic, Usage,
 };
+use crate::decide::capabilities::{Baseline, Capabilities};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -119,6 +121,15 @@ pub struct MemberHealth {
     pub disk: Option<Usage>,
     /// Whether the cluster would keep working without it.
     pub loss_is_survived: Option<bool>,
+    /// What it could do after a restart or a failover; empty without a recent report.
+    #[serde(default)]
+    pub capabilities: Vec<crate::cluster::Finding>,
+    /// What is known about the pages of its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<crate::cluster::ScrubStatus>,
+    /// The same, for display.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_summary: Option<String>,
     /// The results of its self-tests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_tests: Option<crate::cluster::SelfTests>,
@@ -145,7 +156,8 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         own.extend(missing_measurement(report).map(|(condition, _)| condition));
         self_tests::check_member(&evidence, report, &mut own);
         failover::check_member(&evidence, report, &mut own);
-        failover::check_defects(&evidence, report, &mut own);
+        failover::check_delay(&evidence, report, &mut own);
+        capabilities::check_member(&evidence, report, &mut own);
         resources::check_member(&evidence, report, &mut own);
         found.extend(own.into_iter().map(|condition| condition.on(name)));
     }
@@ -242,6 +254,21 @@ impl<'a> Evidence<'a> {
             now,
             is_current,
             reports,
+        }
+    }
+
+    fn capabilities(&self) -> Capabilities<'a> {
+        let primary = self.leader().and_then(Baseline::of);
+        Capabilities::new(&self.facts.state, primary, self.reports.values().copied())
+    }
+
+    /// The age of a member's report, milliseconds.
+    fn age_ms(&self, name: &MemberName) -> u64 {
+        let facts = self.facts;
+        match facts.members.iter().find(|aged| aged.report.member() == name) {
+            Some(aged) if *name == facts.me => self.now.since(aged.report.sent_at),
+            Some(aged) => aged.age_ms + self.now.since(facts.members_at),
+            None => u64::MAX,
         }
     }
 
@@ -346,6 +373,11 @@ impl<'a> Evidence<'a> {
             site: state.site(name).map(str::to_owned),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
+            capabilities: report.map_or_else(Vec::new, |report| {
+                self.capabilities().findings(report, |name| self.age_ms(name))
+            }),
+            scrub: report.and_then(measurements).and_then(|all| all.scrub.clone()),
+            scrub_summary: report.and_then(capabilities::scrub_summary),
             self_tests: report.map(|report| report.self_tests.clone()),
             set_aside: report
                 .and_then(measurements)

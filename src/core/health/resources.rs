@@ -14,8 +14,6 @@ const CRITICAL_PERCENT: u64 = 97;
 const XID_AGES: (u64, u64) = (1_000_000_000, 1_800_000_000);
 /// The difference between two wall clocks from which it is reported, milliseconds. It exceeds the delay of a report on a busy machine.
 const CLOCK_SKEW_MS: u64 = 5_000;
-/// How many differing parameters of a member are reported.
-const MAX_DIFFERENCES: usize = 10;
 
 pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
     let all = measurements(report);
@@ -102,13 +100,6 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         );
         found.push(Condition::new(Code::ProcessSuspended, text));
     }
-    if let Some(collation) = evidence.facts.state.collation_mismatches.get(report.member()) {
-        let text = format!(
-            "collation {collation} sorts differently than on the primary, so this member is not \
-             promoted automatically"
-        );
-        found.push(Condition::quoting(Code::CollationMismatch, text));
-    }
     let changed = all.and_then(|all| all.collations.as_ref()?.changed_version.as_ref());
     found.extend(changed.map(|text| Condition::quoting(Code::CollationVersionChanged, text.clone())));
     if let Some(server) = server(report) {
@@ -169,15 +160,6 @@ fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Co
             ),
         );
     }
-    if let Some(error) = &server.configuration_error {
-        add(Code::ConfigurationInvalid, error.clone());
-    }
-    if let Some(error) = &server.hba_error {
-        add(
-            Code::HbaInvalid,
-            format!("PostgreSQL could not start with its pg_hba.conf: {error}"),
-        );
-    }
     if !server.overridden.is_empty() {
         add(
             Code::SettingOverridden,
@@ -197,7 +179,7 @@ fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Co
     }
 }
 
-/// What differs between a member and the leader.
+/// The versions that differ between a member and the leader.
 fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
     let name = leader.member();
     let ours = |report| Some(format!("Matriarch {}", measurements(report)?.version));
@@ -223,45 +205,6 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
                 format!("it runs {own}, but {name} runs {other}"),
             ));
         }
-    }
-    let settings = |report| {
-        running(report)
-            .and(measurements(report))
-            .map(|all| &all.shared_settings)
-    };
-    if let Some((own, other)) = settings(report).zip(settings(leader)) {
-        found.extend(own.iter().filter_map(|(key, own)| {
-            let other = other.get(key).filter(|other| *other != own)?;
-            let text = format!(
-                "{key} differs between this member ({own}) and {name} ({other}), so a failover changes it"
-            );
-            Some(Condition::new(Code::ConfigurationMismatch, text))
-        }));
-    }
-    let parameters = |report| server(report)?.parameters.as_ref();
-    if report.info.tags.allow_promotion()
-        && let Some((own, other)) = parameters(report).zip(parameters(leader))
-    {
-        found.extend(own.differences(other).take(MAX_DIFFERENCES).map(|(key, [own, other])| {
-            let text = format!("{key} differs between this member ({own}) and {name} ({other}), so a failover changes it. \
-                Hint: remove that setting, and use `matriarch edit-config` or the node files instead");
-            Condition::new(Code::ConfigurationMismatch, text)
-        }));
-    }
-    let digest = |report| {
-        server(report)
-            .map(|it| &it.hba_digest)
-            .filter(|digest| !digest.is_empty())
-    };
-    if digest(report)
-        .zip(digest(leader))
-        .is_some_and(|(own, other)| own != other)
-    {
-        let text = format!(
-            "its pg_hba.conf has other rules for clients than that of {name}, so a failover changes who \
-             can connect"
-        );
-        found.push(Condition::new(Code::HbaMismatch, text));
     }
 }
 

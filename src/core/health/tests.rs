@@ -296,6 +296,28 @@ const SITUATIONS: &[Situation] = {
         ("a changed password", Critical, |f| {
             measured(f, 2).replication_errors = Some([(name(1), "password authentication failed".to_owned())].into());
         }),
+        ("a standby does not respond to another", Warning, |f| {
+            measured(f, 2).replication_errors = Some([(name(1), "timeout expired".to_owned())].into());
+            measured(f, 2).peer_errors.unanswered = [name(1)].into();
+        }),
+        ("a rewind would fail", Warning, |f| measured(f, 2).peer_errors.rewind = [(name(1), "permission denied".to_owned())].into()),
+        ("a proxy could not use a standby", Warning, |f| measured(f, 2).peer_errors.proxy = [(name(1), "wrong name".to_owned())].into()),
+        ("a node file is invalid", Critical, |f| measured(f, 2).daemon_error = Some("line 1: invalid YAML".to_owned())),
+        ("a standby lacks a preloaded library", Warning, |f| {
+            for (n, library) in ["pg_cron", "pg_cron", "other"].into_iter().enumerate() { server(f, n).preloaded = Some([library.into()].into()); }
+        }),
+        ("a standby's data is damaged", Warning, |f| measured(f, 1).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
+        ("the primary's data is damaged", Critical, |f| measured(f, 0).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
+        ("data without checksums", Ok, |f| measured(f, 1).scrub.get_or_insert_default().obstacle = Some("no data checksums".to_owned())),
+        ("a standby without a carrier does not reach the virtual IP", Warning, |f| {
+            for n in 0..3 { report(f, n).monitoring.vip = Some(([10, 0, 0, 9].into(), n == 0)); }
+            measured(f, 2).vip_failure = Some(crate::cluster::VipFailure { holder: name(0), ports: [5432].into(), ..Default::default() });
+            fail(f, 2, Test::ClientLink, 6_000);
+        }),
+        ("one standby does not reach the virtual IP", Warning, |f| {
+            for n in 0..3 { report(f, n).monitoring.vip = Some(([10, 0, 0, 9].into(), n == 0)); }
+            measured(f, 2).vip_failure = Some(crate::cluster::VipFailure { holder: name(0), ports: [5432].into(), ..Default::default() });
+        }),
         ("the primary's disk hangs", Critical, |f| fail(f, 0, Test::DataDisk, 6_000)),
         ("the primary's disk is slow", Warning, |f| fail(f, 0, Test::DataDisk, 0)),
         ("a standby's Raft disk fails", Warning, |f| fail(f, 2, Test::RaftDisk, 6_000)),

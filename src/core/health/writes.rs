@@ -1,7 +1,7 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
 use super::{Evidence, list, measurements, other_clusters, running, server};
-use crate::cluster::{Code, Condition, KnownRule, MemberName, Quorum, Severity, Topic};
+use crate::cluster::{Code, Condition, KnownRule, MemberName, Quorum, Report, Severity, Test, Topic};
 use core::net::IpAddr;
 use std::collections::BTreeSet;
 
@@ -112,30 +112,49 @@ pub(super) fn check_poolers(evidence: &Evidence<'_>, found: &mut [Condition]) {
     }
 }
 
-/// A link can have a carrier and pass no traffic. If only one member notices that, it may be its own link.
+/// A link can have a carrier and pass no traffic. The holder is named only if a member has excluded its own link as the cause, or if several
+/// agree.
 fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
     let (address, holders) = vip(evidence)?;
     let holder = *holders.first()?;
-    let failures = evidence.reports.iter().filter_map(|(name, report)| {
+    // A member without a carrier has a condition of its own, and shows nothing about the holder.
+    let has_link = |report: &&&Report| {
+        report
+            .problems()
+            .all(|it| it.test != Test::ClientLink || !it.is_error)
+    };
+    let failures = evidence.reports.values().filter(has_link).filter_map(|report| {
         let failure = report.monitoring.vip_failure()?;
-        (failure.holder == *holder).then_some((*name, &failure.ports))
+        (failure.holder == *holder).then_some((report.member(), failure))
     });
-    let (observers, ports): (Vec<&MemberName>, Vec<_>) = failures.unzip();
+    let (observers, failures): (Vec<&MemberName>, Vec<_>) = failures.unzip();
+    let ports = list(BTreeSet::from_iter(failures.iter().flat_map(|it| &it.ports)));
     let testing = evidence
         .reports
         .values()
         .filter(|report| report.monitoring.vip.is_some());
     let is_critical = observers.len() > 1 || observers.len() + 1 >= testing.count();
-    (!observers.is_empty()).then(|| {
-        let text = format!(
-            "its virtual IP {address} (port {}) can no longer be reached from {}",
-            list(BTreeSet::from_iter(ports.into_iter().flatten())),
-            list(observers)
-        );
+    let (member, text) = match observers[..] {
+        [] => return None,
+        [observer] if failures.iter().all(|it| !it.is_holders_fault) => (
+            observer,
+            format!(
+                "it can no longer reach the virtual IP {address} (port {ports}) on {holder}; either link may be the cause"
+            ),
+        ),
+        _ => (
+            holder,
+            format!(
+                "its virtual IP {address} (port {ports}) can no longer be reached from {}",
+                list(&observers)
+            ),
+        ),
+    };
+    Some(
         Condition::new(Code::ClientLinkDown, text)
             .critical_if(is_critical)
-            .on(holder)
-    })
+            .on(member),
+    )
 }
 
 fn why_no_primary(evidence: &Evidence<'_>) -> String {

@@ -381,6 +381,7 @@ impl MemberReports {
                 && streams(&report, state.epoch)
         };
         let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
+        let last_measured = old.and_then(|old| last_measured(old, &report));
         inner.note_streams(&report, state, settings, now);
         if state.primacy.holder() == Some(&name)
             && let Some(has_weak_commits) = has_weak_commits(&report)
@@ -396,6 +397,7 @@ impl MemberReports {
                 streamed_at,
                 steady_since,
                 ended_at,
+                last_measured,
             },
         );
         drop(inner);
@@ -663,6 +665,21 @@ fn keep_ended(known: &EpochClaim, new: &mut EpochClaim, epoch: Epoch) {
         }
         _ => new.clone_from(known),
     }
+}
+
+/// See [`ReceivedReport::last_measured`].
+fn last_measured(old: &ReceivedReport, new: &Report) -> Option<std::sync::Arc<crate::cluster::Measurements>> {
+    let of_server = |report: &Report| {
+        report
+            .monitoring
+            .measurements
+            .clone()
+            .filter(|all| all.server.is_some())
+    };
+    if of_server(new).is_some() {
+        return None;
+    }
+    of_server(&old.report).or_else(|| old.last_measured.clone())
 }
 
 /// Whether the known report was sent later by the same daemon run.

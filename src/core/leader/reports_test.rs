@@ -663,3 +663,21 @@ fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
         [400, 800]
     );
 }
+
+#[test]
+fn the_measurements_of_a_server_outlast_its_crash() {
+    let leader = TestLeader::open();
+    let measure = |server| {
+        let all = crate::cluster::Measurements {
+            server,
+            ..Default::default()
+        };
+        leader.receive("a", |report| report.monitoring.measurements = Some(all.into()));
+        leader.reports.lock().reports[&"a".into()].last_measured.is_some()
+    };
+    let running = || Some(Default::default());
+    assert_eq!(
+        [running(), None, None, running()].map(measure),
+        [false, true, true, false]
+    );
+}

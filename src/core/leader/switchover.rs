@@ -197,6 +197,7 @@ pub fn check_request(view: &View<'_>, request: &SwitchoverRequest) -> Result<Swi
         accept_loss: failover && request.accept_data_loss,
         under_way,
         asked: Revision(0),
+        impairment: None,
     })
 }
 

@@ -295,7 +295,7 @@ impl Observation {
     }
 
     /// The servers to clone from, in order of preference: streaming standbys with the tag `clonefrom`, the primary, and the other
-    /// streaming standbys; but all at this node's site first. Never empty.
+    /// streaming standbys; but all at this node's site first. A damaged copy is left out, unless there is no other. Never empty.
     pub(super) fn clone_sources(&self, primary: Endpoint) -> Vec<Endpoint> {
         let age_ms = self.now.since(self.answer.at);
         let standbys = |clonefrom: bool| {
@@ -316,6 +316,13 @@ impl Observation {
                 .values()
                 .filter(|member| member.info.site == self.config.site)
         };
+        let is_damaged = |source: &Endpoint| {
+            let mut reports = self.answer.digest.iter().map(|aged| &aged.report);
+            reports.any(|it| it.info.postgres.as_ref() == Some(source) && it.monitoring.has_damaged_data())
+        };
+        if !all.iter().all(is_damaged) {
+            all.retain(|source| !is_damaged(source));
+        }
         all.sort_by_key(|source| {
             self.config.site.is_some() && local().all(|member| member.info.postgres.as_ref() != Some(source))
         });

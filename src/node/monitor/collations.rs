@@ -15,21 +15,21 @@ const MAX_UNUSABLE: usize = 5;
 #[derive(Default)]
 pub(super) struct CollationOrders {
     databases: Vec<OpenDatabase>,
-    due: Moment,
+    interval_ms: u64,
     unusable_since: Option<Moment>,
-    found: Option<Collations>,
+    found: Option<(Moment, Collations)>,
 }
 
 impl Check for CollationOrders {
     type Input = Input;
-    /// `None` until the databases have been read.
-    type Value = Option<Collations>;
+    /// With the time at which the reading began; `None` until the databases have been read.
+    type Value = Option<(Moment, Collations)>;
     const SUBJECT: &str = "the collations";
     const DEADLINE_MS: u64 = 900_000;
     const DELAY_MS: u64 = PAUSE_MS;
 
     fn compare(before: &Input, now: &Input) -> Change {
-        Change::of_subject(before.postmaster, now.postmaster)
+        Input::change_of_server(before, now)
     }
 
     fn reset(&mut self) {
@@ -44,8 +44,10 @@ impl Check for CollationOrders {
         // `Resources` reports a server that does not answer.
         if let Some((ops, probe)) = &input.server
             && let Ok(databases) = ops.session.open_databases().await
-            && (databases != self.databases || clock::now() >= self.due)
+            && (databases != self.databases
+                || input.is_due(self.found.as_ref().map(|(at, _)| *at), self.interval_ms))
         {
+            let begun = clock::now();
             let mut found = Collations::default();
             for database in &databases {
                 match ops
@@ -71,13 +73,13 @@ impl Check for CollationOrders {
             let least_ms = PER_DATABASE_MS * databases.len() as u64;
             let is_sound =
                 found.error.is_none() && found.unusable.is_empty() && found.missing_libraries.is_empty();
-            self.due = now.plus(least_ms.max(if is_sound { THOROUGH_MS } else { RETRY_MS }));
+            self.interval_ms = now.since(begun) + least_ms.max(if is_sound { THOROUGH_MS } else { RETRY_MS });
             self.unusable_since = (!found.unusable.is_empty()).then(|| self.unusable_since.unwrap_or(now));
             found.is_lasting = self
                 .unusable_since
                 .is_some_and(|since| now.since(since) > least_ms.max(THOROUGH_MS) + RETRY_MS);
             self.databases = databases;
-            self.found = Some(found);
+            self.found = Some((begun, found));
         }
         Ok(self.found.clone())
     }

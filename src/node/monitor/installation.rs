@@ -13,21 +13,21 @@ use std::sync::Arc;
 pub(super) struct InstalledServer {
     /// The binaries and the generation of the configuration at the last trial start.
     tried: Option<(Installed, String)>,
-    due: Moment,
+    interval_ms: u64,
     has_failed: bool,
-    found: Option<Installation>,
+    found: Option<(Moment, Installation)>,
 }
 
 impl Check for InstalledServer {
     type Input = Input;
-    /// `None` until a trial start has succeeded, or has failed twice.
-    type Value = Option<Installation>;
+    /// With the time at which the trial began; `None` until one has succeeded, or two have failed.
+    type Value = Option<(Moment, Installation)>;
     const SUBJECT: &str = "the PostgreSQL installation";
     const DEADLINE_MS: u64 = 120_000;
     const DELAY_MS: u64 = PAUSE_MS;
 
     fn compare(before: &Input, now: &Input) -> Change {
-        Change::of_subject(before.postmaster, now.postmaster)
+        Input::change_of_server(before, now)
     }
 
     fn reset(&mut self) {
@@ -52,11 +52,18 @@ impl Check for InstalledServer {
             .tried
             .as_ref()
             .is_some_and(|(before, _)| *before == installed);
-        let is_current = situation == self.tried && clock::now() < self.due;
+        let is_current = situation == self.tried
+            && !input.is_due(self.found.as_ref().map(|(at, _)| *at), self.interval_ms);
         if is_current || (is_same && input.is_changing_primary) {
             return Ok(self.found.clone());
         }
-        let tried = ops.filter.try_restart(ops.effective(&input.settings)).await?;
+        let begun = clock::now();
+        let data = ops.postgres.data();
+        let access = blocking(move || data.access_errors()).await?;
+        let tried = match access.start {
+            Some(why) => Err(Failure::Permanent(why)),
+            None => ops.filter.try_restart(ops.effective(&input.settings)).await?,
+        };
         let has_failed_before = std::mem::replace(&mut self.has_failed, tried.is_err());
         // A package manager may be in the middle of an update.
         if tried.is_err() && !has_failed_before {
@@ -64,17 +71,20 @@ impl Check for InstalledServer {
             return Ok(None);
         }
         let promotion_error = promotion_error(ops, input).await?;
-        let is_sound = tried.as_ref().is_ok_and(Vec::is_empty) && promotion_error.is_none();
-        self.due = clock::now().plus(if is_sound { THOROUGH_MS } else { RETRY_MS });
+        let is_sound =
+            tried.as_ref().is_ok_and(Vec::is_empty) && promotion_error.is_none() && access.copy.is_none();
+        self.interval_ms = clock::now().since(begun) + if is_sound { THOROUGH_MS } else { RETRY_MS };
         self.tried = situation;
-        self.found = Some(Installation {
+        let installation = Installation {
             replaced_by: installed
                 .version
                 .filter(|version| installed.is_replaced || *version != probe.server_version),
             start_error: tried.as_ref().err().map(ToString::to_string),
             promotion_error,
+            copy_error: access.copy,
             invalid_parameters: tried.unwrap_or_default(),
-        });
+        };
+        self.found = Some((begun, installation));
         Ok(self.found.clone())
     }
 }

@@ -1,31 +1,75 @@
-//! Tests a replication connection to each member that this one may have to stream from.
+//! Opens the connections that this member would need to each one that could become primary: its standby's, pg_rewind's and its proxy's.
 
-use super::{Input, PAUSE_MS, RETRY_MS, SLOW_MS};
+use super::{Input, PAUSE_MS, RETRY_MS, THOROUGH_MS};
+use crate::node::PostgresOps;
 use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
-use matriarch_core::cluster::{Endpoint, Facts, Failure, MemberName, Moment};
+use matriarch_core::cluster::{Endpoint, Facts, Failure, MemberName, Moment, PeerErrors};
+use matriarch_postgres::PeerFailure;
+use matriarch_proxy::{LoginFailure, check_login};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-#[derive(Default)]
-pub(super) struct ReplicationLogins {
-    /// The generation of the local configuration, and the peers, at the last confirmed test.
-    tested: Option<(String, Vec<(MemberName, Endpoint)>)>,
-    due: Moment,
-    failures: LoginFailures,
-    confirmed: Option<BTreeMap<MemberName, String>>,
+/// The results of one round.
+#[derive(Clone, Default)]
+pub(super) struct Connections {
+    pub(super) began_at: Moment,
+    /// The errors of the replication logins.
+    pub(super) streams: BTreeMap<MemberName, String>,
+    pub(super) others: PeerErrors,
 }
 
-impl Check for ReplicationLogins {
+impl Connections {
+    fn failed(&self) -> impl Iterator<Item = &MemberName> {
+        self.streams
+            .keys()
+            .chain(self.others.rewind.keys())
+            .chain(self.others.proxy.keys())
+    }
+
+    /// Tests the connections to one peer. For all but the stream, a server that is busy or silent shows nothing.
+    async fn test(&mut self, ops: &PostgresOps, input: &Input, (name, endpoint): &(MemberName, Endpoint)) {
+        if let Err(failure) = Box::pin(ops.postgres.rehearse_stream(endpoint)).await {
+            if matches!(failure, PeerFailure::Unanswered(_)) {
+                self.others.unanswered.insert(name.clone());
+            }
+            let (PeerFailure::Unanswered(why) | PeerFailure::Busy(why) | PeerFailure::Refused(why)) = failure;
+            self.streams.insert(name.clone(), why);
+            return;
+        }
+        if ops.effective(&input.settings).use_pg_rewind
+            && let Err(PeerFailure::Refused(why)) = Box::pin(ops.postgres.rehearse_rewind(endpoint)).await
+        {
+            self.others.rewind.insert(name.clone(), why);
+        }
+        if let Some((proxy, section)) = input.config.proxy.as_ref().zip(input.config.postgresql.as_ref())
+            && let role = crate::proxy_control::proxy_role(proxy, section)
+            && let Err(LoginFailure::Refused(why)) = Box::pin(check_login(&role, endpoint)).await
+        {
+            self.others.proxy.insert(name.clone(), why);
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct PeerLogins {
+    /// The generation of the local configuration, and the peers, at the last confirmed test.
+    tested: Option<(String, Vec<(MemberName, Endpoint)>)>,
+    interval_ms: u64,
+    failures: LoginFailures,
+    confirmed: Option<Connections>,
+}
+
+impl Check for PeerLogins {
     type Input = Input;
-    /// The errors by peer; `None` until a result is confirmed.
-    type Value = Option<BTreeMap<MemberName, String>>;
-    const SUBJECT: &str = "the replication logins";
+    /// `None` until a result is confirmed.
+    type Value = Option<Connections>;
+    const SUBJECT: &str = "the connections to the other servers";
     const DEADLINE_MS: u64 = 60_000;
     const DELAY_MS: u64 = PAUSE_MS;
 
     fn compare(before: &Input, now: &Input) -> Change {
-        Change::of_subject(before.postmaster, now.postmaster)
+        Input::change_of_server(before, now)
     }
 
     fn reset(&mut self) {
@@ -38,26 +82,28 @@ impl Check for ReplicationLogins {
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
         let situation = Some((input.generation.clone(), input.peers.clone()));
-        let started = clock::now();
+        let last = self.confirmed.as_ref().map(|it| it.began_at);
         if let Some((ops, _)) = &input.server
-            && (situation != self.tested || started >= self.due)
+            && (situation != self.tested || input.is_due(last, self.interval_ms))
         {
-            let mut errors = BTreeMap::new();
-            for (name, endpoint) in &input.peers {
-                if let Err(why) = Box::pin(ops.postgres.check_replication_login(endpoint)).await {
-                    errors.insert(
-                        name.clone(),
-                        why.to_string().replace("psql failed: psql: error: ", ""),
-                    );
-                }
+            let mut found = Connections {
+                began_at: clock::now(),
+                ..Connections::default()
+            };
+            for peer in &input.peers {
+                found.test(ops, input, peer).await;
             }
-            let is_confirmed =
-                self.failures
-                    .confirm(errors.keys(), started, Facts::evidence_ms(&input.settings));
-            self.due = clock::now().plus(if errors.is_empty() { SLOW_MS } else { RETRY_MS });
+            let evidence_ms = Facts::evidence_ms(&input.settings);
+            let is_confirmed = self.failures.confirm(found.failed(), found.began_at, evidence_ms);
+            let pause_ms = if found.failed().next().is_none() {
+                THOROUGH_MS
+            } else {
+                RETRY_MS
+            };
+            self.interval_ms = clock::now().since(found.began_at) + pause_ms;
             if is_confirmed {
                 self.tested = situation;
-                self.confirmed = Some(errors);
+                self.confirmed = Some(found);
             } else {
                 self.tested = None;
             }
@@ -66,7 +112,7 @@ impl Check for ReplicationLogins {
     }
 }
 
-/// For each peer, the time since which replication logins have failed.
+/// For each peer, the time since which logins have failed.
 #[derive(Default)]
 struct LoginFailures(BTreeMap<MemberName, Moment>);
 

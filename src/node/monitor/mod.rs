@@ -3,19 +3,26 @@
 mod archiving;
 mod collations;
 mod commit_hold;
+mod daemon_start;
 mod installation;
 mod logins;
 mod orphans;
+mod repairs;
 mod resources;
+mod scrub;
 mod side_dirs;
 mod subscriptions;
 mod suspended;
 mod vip;
 
-use super::periodic::Periodic;
+pub use daemon_start::TRIAL_UNKNOWN;
+
+use super::periodic::{Change, Periodic};
 use super::postgres_ops::PostgresOps;
+use matriarch_base::clock;
 use matriarch_core::cluster::{
-    Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, PostgresState, Settings, Topic,
+    Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, Moment, PostgresState, RehearsalTimes,
+    Settings, Topic,
 };
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
@@ -36,7 +43,10 @@ const RETRY_MS: u64 = 6_000;
 /// The checks; dropping this ends them.
 pub(super) struct Monitor {
     resources: Periodic<resources::Resources>,
-    logins: Periodic<logins::ReplicationLogins>,
+    logins: Periodic<logins::PeerLogins>,
+    daemon_start: Periodic<daemon_start::DaemonStart>,
+    repairs: Periodic<repairs::Repairs>,
+    scrubs: Periodic<scrub::Scrubs>,
     collations: Periodic<collations::CollationOrders>,
     installation: Periodic<installation::InstalledServer>,
     hold_library: Periodic<commit_hold::HoldLibrary>,
@@ -47,7 +57,15 @@ pub(super) struct Monitor {
     stalled: Periodic<subscriptions::StalledSubscriptions>,
     suspended: Periodic<suspended::SuspendedProcesses>,
     vip: Periodic<vip::VipReachability>,
+    requests: Requests,
     combined: Option<Arc<Measurements>>,
+}
+
+/// When an operator last asked for the rehearsals, and for a scrub.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Requests {
+    rehearsals: Option<Moment>,
+    scrub: Option<Moment>,
 }
 
 impl Monitor {
@@ -65,7 +83,19 @@ impl Monitor {
             stalled: Periodic::start(runtime, Default::default()),
             suspended: Periodic::start(runtime, Default::default()),
             vip: Periodic::start(runtime, Default::default()),
+            daemon_start: Periodic::start(runtime, daemon_start::DaemonStart::new()),
+            repairs: Periodic::start(runtime, Default::default()),
+            scrubs: Periodic::start(runtime, Default::default()),
+            requests: Requests::default(),
             combined: None,
+        }
+    }
+
+    /// Has the rehearsals repeated at once.
+    pub(super) fn rehearse(&mut self, scrub: bool, now: Moment) {
+        self.requests.rehearsals = Some(now);
+        if scrub {
+            self.requests.scrub = Some(now);
         }
     }
 
@@ -76,7 +106,12 @@ impl Monitor {
         proxy: Option<i32>,
         observed: &Observation,
     ) -> Option<Arc<Measurements>> {
-        let input = Some(Arc::new(Input::new(ops, proxy, self.generation(), observed)));
+        let input = Some(Arc::new(Input::new(
+            ops,
+            proxy,
+            (self.generation(), self.requests),
+            observed,
+        )));
         let changed = [
             self.resources.update(input.clone(), observed.now),
             self.logins.update(input.clone(), observed.now),
@@ -89,6 +124,9 @@ impl Monitor {
             self.subscriptions.update(input.clone(), observed.now),
             self.stalled.update(input.clone(), observed.now),
             self.suspended.update(input.clone(), observed.now),
+            self.daemon_start.update(input.clone(), observed.now),
+            self.repairs.update(input.clone(), observed.now),
+            self.scrubs.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
         ];
         if changed.contains(&true) {
@@ -112,6 +150,8 @@ impl Monitor {
         }
         let errors = [
             (self.logins.error(), Topic::Failover),
+            (self.daemon_start.error(), Topic::Failover),
+            (self.scrubs.error(), Topic::Durability),
             (self.collations.error(), Topic::All),
             (self.installation.error(), Topic::All),
             (self.hold_library.error(), Topic::Durability),
@@ -131,12 +171,28 @@ impl Monitor {
             .chain(errors)
             .reduce(|(error, topic), (_, other)| (error, if topic == other { topic } else { Topic::All }));
         let (error, topic) = first.unzip();
+        let connections = self.logins.value().cloned().flatten();
+        let (databases, collations) = self.collations.value().cloned().flatten().unzip();
+        let (server, installation) = self.installation.value().cloned().flatten().unzip();
+        let (daemon, daemon_error) = self.daemon_start.value().cloned().unzip();
+        let rehearsed = RehearsalTimes {
+            daemon,
+            server,
+            databases,
+            connections: connections.as_ref().map(|it| it.began_at),
+            ..measured.rehearsed
+        };
+        let (replication_errors, peer_errors) = connections.map(|it| (it.streams, it.others)).unzip();
         Some(Measurements {
             error,
             error_topic: topic.filter(|topic| *topic != Topic::All),
-            replication_errors: self.logins.value().cloned().flatten(),
-            collations: self.collations.value().cloned().flatten(),
-            installation: self.installation.value().cloned().flatten(),
+            replication_errors,
+            peer_errors: peer_errors.unwrap_or_default(),
+            collations,
+            installation,
+            daemon_error: daemon_error.flatten(),
+            rehearsed,
+            scrub: self.scrubs.value().cloned().flatten(),
             hold_error: self.hold_library.value().cloned().flatten(),
             uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
@@ -162,6 +218,9 @@ struct Input {
     supervised: Option<i32>,
     /// See [`Monitor::generation`].
     generation: String,
+    requests: Requests,
+    /// This member's position among the members by name, and their number.
+    position: (u64, u64),
     is_paused: bool,
     /// Whether a primary is being replaced.
     is_changing_primary: bool,
@@ -180,10 +239,23 @@ struct Input {
 }
 
 impl Input {
+    /// The change for a check of the running server that an operator can request.
+    fn change_of_server(before: &Self, now: &Self) -> Change {
+        match Change::of_subject(before.postmaster, now.postmaster) {
+            Change::Irrelevant if before.requests != now.requests => Change::Urgent,
+            change => change,
+        }
+    }
+
+    /// Whether a rehearsal that `last` began at that time is due, after its interval or on request.
+    fn is_due(&self, last: Option<Moment>, interval_ms: u64) -> bool {
+        last.is_none_or(|at| clock::now().since(at) >= interval_ms || Some(at) < self.requests.rehearsals)
+    }
+
     fn new(
         ops: Option<&PostgresOps>,
         proxy: Option<i32>,
-        generation: String,
+        (generation, requests): (String, Requests),
         observed: &Observation,
     ) -> Self {
         let probe = observed
@@ -213,6 +285,11 @@ impl Input {
         Self {
             supervised: observed.guard.postmaster,
             generation,
+            requests,
+            position: (
+                state.members.range(..&observed.config.name).count() as u64,
+                state.members.len() as u64,
+            ),
             is_changing_primary: state.switchover.as_ref().is_some_and(|it| it.under_way.is_some())
                 || state.primacy.held().is_none()
                 || !state.is_confirmed(),

@@ -25,7 +25,7 @@ pub(super) struct Resources {
     generation: String,
     files: ConfigurationFiles,
     configuration_error: Option<String>,
-    files_due: Moment,
+    files_read_at: Option<Moment>,
     archiving: Option<(Situation, Archiving)>,
 }
 
@@ -37,7 +37,7 @@ impl Check for Resources {
     const DEADLINE_MS: u64 = 8_000;
 
     fn compare(before: &Input, now: &Input) -> Change {
-        Change::of_subject(before.postmaster, now.postmaster)
+        Input::change_of_server(before, now)
     }
 
     fn reset(&mut self) {
@@ -61,8 +61,9 @@ impl Check for Resources {
                 self.add_configuration(server, generation, (ops, probe), section, input)
                     .await
             };
-            if let Err(why) = measured.await {
-                all.error = Some(why.to_string());
+            match measured.await {
+                Ok(()) => all.rehearsed.files = self.files_read_at,
+                Err(why) => all.error = Some(why.to_string()),
             }
         }
         all.shared_settings.extend(self.files.settings.clone());
@@ -113,11 +114,14 @@ impl Resources {
         input: &Input,
     ) -> Result<(), Failure> {
         let now = clock::now();
-        if generation != self.generation || now >= self.files_due || self.configuration_error.is_some() {
+        if generation != self.generation
+            || input.is_due(self.files_read_at, SLOW_MS)
+            || self.configuration_error.is_some()
+        {
             self.configuration_error = ops.session.configuration_error().await?;
             self.files = ops.session.configuration_files().await?;
             self.generation = generation;
-            self.files_due = now.plus(SLOW_MS);
+            self.files_read_at = Some(now);
             self.archiving = None;
         }
         let configured = ops.effective(&input.settings).parameters;
@@ -125,7 +129,9 @@ impl Resources {
             &self.files.included,
             &configured,
             &self.files.altered,
+            &self.files.visible,
         ));
+        server.preloaded = Some(self.files.preloaded.clone());
         server.is_read_only |= self.files.is_read_only;
         server.hba_digest.clone_from(&self.files.hba_digest);
         server.hba_error.clone_from(&self.files.hba_error);

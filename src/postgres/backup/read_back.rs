@@ -62,12 +62,20 @@ impl Repository {
     }
 
     /// Runs `pgbackrest verify`. Returns the labels of the damaged backups, and whether it has found all WAL of the stanza's current
-    /// database cluster intact.
+    /// database cluster intact. A file that it could not read for a cause outside of the backup is an error, and no damage.
     async fn verify(&self, stanza: &Stanza) -> Result<(Vec<String>, bool), Failure> {
         let mut damaged = Vec::new();
         let mut is_wal_intact = false;
         let mut has_result = false;
+        let mut unopened = Vec::new();
+        let mut outage = None;
         let read = |line: &str| {
+            if let Some((_, why)) = line.split_once("INFO: invalid result ") {
+                let failure = self.failure("could not verify the repository", why);
+                if !failure.is_permanent() {
+                    outage = Some(failure);
+                }
+            }
             let fields: Vec<_> = line
                 .trim()
                 .split(", ")
@@ -77,6 +85,14 @@ impl Repository {
                 [("status", _)] => has_result = true,
                 [("archiveId", id), (_, checked), (_, valid)] if id == stanza.archive => {
                     is_wal_intact = checked == valid
+                }
+                [
+                    ("backup", label),
+                    ("status", "invalid" | "manifest-missing"),
+                    (_, "0"),
+                    ..,
+                ] => {
+                    unopened.push(label.to_owned());
                 }
                 [("backup", label), ("status", status), ..]
                     if !["valid", "in-progress"].contains(&status) =>
@@ -88,10 +104,21 @@ impl Repository {
         };
         let ran = self
             .run(
-                self.command("verify", LONG).args(["--output=text", "--verbose"]),
+                self.command("verify", LONG)
+                    .args(["--output=text", "--verbose", "--log-level-console=info"]),
                 read,
             )
             .await;
+        if let Some(outage) = outage {
+            return Err(outage);
+        }
+        // It does not say why it could not use a manifest.
+        for label in BTreeSet::from_iter(unopened) {
+            match self.tablespaces(&label).await {
+                Err(why) if !why.is_permanent() => return Err(why),
+                _ => damaged.push(label),
+            }
+        }
         if has_result {
             return Ok((damaged, is_wal_intact));
         }

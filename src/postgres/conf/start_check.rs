@@ -25,7 +25,7 @@ use std::time::Duration;
 /// Long enough for a slow machine; the server exits by itself.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The directories that a server reads before it notices the missing pg_wal.
-const DIRS: [&str; 18] = [
+pub(crate) const DIRS: [&str; 18] = [
     "base",
     "global",
     "pg_commit_ts",
@@ -152,23 +152,24 @@ impl StartCheck {
         Ok(found)
     }
 
-    /// Like [`objections`](Self::objections), but also checks the binaries and the data directory, and not the access rules.
+    /// Like [`objections`](Self::objections), but also checks the binaries. Returns the parameters that a start would revert.
     ///
     /// # Errors
     /// `Program` or `Misconfigured` if the server would not start.
     pub async fn restart(
         &self,
-        parameters: BTreeMap<String, String>,
+        trial: &Trial,
         before: &BTreeMap<String, String>,
     ) -> Result<Vec<Refused>, PostgresError> {
         self.postgres.blocking(Postgres::check_installation).await?;
-        let trial = Trial {
-            parameters,
-            hba: Some(vec![ALLOW_LOCAL.to_owned()]),
-            ident: Some(Vec::new()),
-            ..Trial::default()
-        };
-        Ok(self.objections(&trial, before).await?.parameters)
+        let found = self.objections(trial, before).await?;
+        // A start keeps the previous file in place of new lines, and a copy in place of the operator's file.
+        match found.hba {
+            Some(why) if trial.hba.is_none() && self.postgres.conf().last_valid_hba().is_none() => {
+                Err(Program::failed("postgres", why))
+            }
+            _ => Ok(found.parameters),
+        }
     }
 
     /// Tests whether a server with these parameters can load a library.
@@ -329,6 +330,14 @@ impl StartCheck {
         ] {
             let there = self.postgres.setup().config_dir.join(name);
             let is_there = files::exists(&there);
+            // The server would not read the lines that the daemon writes.
+            let is_elsewhere = parameters
+                .get(parameter)
+                .is_some_and(|named| !files::is_same_path(named.as_ref(), &there));
+            if is_elsewhere && lines.as_ref().is_some_and(|lines| *lines != [ALLOW_LOCAL]) {
+                file.is_elsewhere = true;
+                continue;
+            }
             let Some(lines) = lines
                 .clone()
                 .or_else(|| (!is_there).then(|| vec![ALLOW_LOCAL.to_owned()]))
@@ -374,6 +383,8 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), PostgresError> {
 struct TriedFile {
     path: PathBuf,
     text: String,
+    /// A parameter names another file, so an error is that of the parameter.
+    is_elsewhere: bool,
 }
 
 #[derive(Debug, Default)]
@@ -410,7 +421,9 @@ fn read(stderr: &[String], tried: &TriedFiles) -> Result<Option<Fault>, Postgres
     let ident = errors(stderr, &tried.ident);
     match fatal {
         Some(fatal) if fatal.contains("pg_wal") => Ok(ident.map(Fault::Ident)),
-        Some(fatal) if fatal.starts_with("could not load") && fatal.contains("hba") => {
+        Some(fatal)
+            if fatal.starts_with("could not load") && fatal.contains("hba") && !tried.hba.is_elsewhere =>
+        {
             Ok(Some(Fault::Hba(hba.unwrap_or_else(|| fatal.to_owned()))))
         }
         Some(fatal) if fatal.ends_with("contains errors") => {
@@ -498,6 +511,7 @@ mod tests {
 
     fn file(path: &str, text: &str) -> TriedFile {
         TriedFile {
+            is_elsewhere: false,
             path: path.into(),
             text: text.to_owned(),
         }

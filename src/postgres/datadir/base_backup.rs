@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The longest wait for a checkpoint that an operator wants spread: the maximum of `checkpoint_timeout`.
-const SPREAD_CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
+pub(super) const SPREAD_CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
 
 impl NewData {
     /// Copies into `<data_dir>.matriarch-new` and renames it when complete. Where the data directory cannot be renamed, the

@@ -14,6 +14,7 @@
 //! A move has an empty destination, so the directories themselves show how far it has come, and it is simply repeated. An exchange has
 //! none, and needs a journal. That is in the Raft directory, which can be lost; so it is used only where a move cannot be.
 
+pub(super) mod access;
 pub(super) mod base_backup;
 pub(super) mod contents;
 pub(super) mod control;
@@ -28,4 +29,5 @@ mod own_logs;
 pub(super) mod recovery;
 pub(super) mod restore_dir;
 pub(super) mod rewind;
+pub(super) mod scrub;
 pub(super) mod side_dirs;

@@ -163,14 +163,34 @@ impl Setup {
         text
     }
 
-    /// Writes the password file and, if a key has a password, the service file.
-    pub(crate) fn write_pgpass(&self, owner: Option<Owner>) -> Result<(), PostgresError> {
+    /// The contents of the password file and of the service file, which exists only if a key has a password.
+    fn secret_files(&self) -> Result<[(PathBuf, Option<String>); 2], PostgresError> {
         let mut text = String::new();
         for login in [&self.replication, &self.rewind, &self.superuser] {
             if let Some(password) = &login.password {
                 text.push_str(&pgpass_entry(&login.username, password)?);
             }
         }
+        let mut services = String::new();
+        for role in [Remote::Replication, Remote::Rewind] {
+            if let Some(password) = &self.remote(role).key_password {
+                services.push_str(&service_section(role, password)?);
+            }
+        }
+        let services = (!services.is_empty()).then_some(services);
+        Ok([(self.pgpass.clone(), Some(text)), (self.service_file(), services)])
+    }
+
+    /// Whether libpq would find the right passwords in those files.
+    pub(crate) fn has_intact_pgpass(&self) -> Result<bool, PostgresError> {
+        let files = self.secret_files()?;
+        Ok(files
+            .iter()
+            .all(|(path, text)| text.as_ref().is_none_or(|text| is_secret(path, text))))
+    }
+
+    /// Writes the password file and the service file.
+    pub(crate) fn write_pgpass(&self, owner: Option<Owner>) -> Result<(), PostgresError> {
         if let Some(dir) = self
             .pgpass
             .parent()
@@ -178,17 +198,14 @@ impl Setup {
         {
             files::make_private_dir(dir, owner)?;
         }
-        write_secret(&self.pgpass, &text, owner)?;
-        let mut services = String::new();
-        for role in [Remote::Replication, Remote::Rewind] {
-            if let Some(password) = &self.remote(role).key_password {
-                services.push_str(&service_section(role, password)?);
+        for (path, text) in self.secret_files()? {
+            match text {
+                Some(text) if is_secret(&path, &text) => {}
+                Some(text) => files::replace(&path, text, owner)?,
+                None => files::remove_file(&path)?,
             }
         }
-        if services.is_empty() {
-            return files::remove_file(&self.service_file());
-        }
-        write_secret(&self.service_file(), &services, owner)
+        Ok(())
     }
 }
 
@@ -230,19 +247,13 @@ fn service_section(role: Remote, key_password: &str) -> Result<String, PostgresE
     Ok(format!("[{name}]\nsslpassword={key_password}\n"))
 }
 
-fn write_secret(path: &Path, text: &str, owner: Option<Owner>) -> Result<(), PostgresError> {
-    files::replace_changed(path, text, owner)?;
-    make_private(path)?;
-    files::chown(path, owner)
-}
-
-/// Sets mode 0600: libpq ignores a password file that others may read.
-fn make_private(path: &Path) -> Result<(), PostgresError> {
-    use std::os::unix::fs::PermissionsExt;
-    // The file already belongs to the owner.
+/// Whether PostgreSQL's user reads this text in the file, and no other can: libpq ignores a password file that others may read.
+fn is_secret(path: &Path, text: &str) -> bool {
+    use std::os::unix::fs::MetadataExt;
     let _as_owner = files::as_owner();
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-        .map_err(PostgresError::file("set the permissions of the file", path))
+    path.metadata()
+        .is_ok_and(|meta| meta.is_file() && meta.mode().trailing_zeros() >= 6)
+        && std::fs::read(path).is_ok_and(|bytes| bytes == text.as_bytes())
 }
 
 fn pgpass_entry(user: &str, password: &str) -> Result<String, PostgresError> {

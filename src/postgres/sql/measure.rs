@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use matriarch_core::cluster::ServerMeasurements;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -32,7 +32,14 @@ SELECT json_build_object(
     WHERE name IN ('archive_mode', 'archive_command', 'archive_library')),
   'hba_error', (SELECT format('line %s: %s', line_number, rtrim(split_part(split_part(error, chr(34), 1), ':', 1)))
     FROM pg_hba_file_rules WHERE error IS NOT NULL AND error NOT LIKE '%cannot match because%' LIMIT 1),
-  'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),
+  'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl'),
+    'wal_level', current_setting('wal_level')),
+  'preloaded', ARRAY(SELECT regexp_replace(name COLLATE "C", '^.*/|^[ "]+|(\.so)?[ "]*$', '', 'g')
+    FROM unnest(string_to_array(current_setting('shared_preload_libraries'), ',')) AS name),
+  'visible', ARRAY(SELECT name FROM settings WHERE strpos(name, '.') > 0
+    UNION SELECT lower(name COLLATE "C") FROM pg_catalog.pg_show_all_settings()
+    WHERE category IN (SELECT category FROM pg_catalog.pg_show_all_settings() WHERE name IN ('search_path', 'TimeZone', 'array_nulls'))
+      OR name IN ('session_preload_libraries', 'local_preload_libraries')),
   'hba_digest', (SELECT left(encode(sha256(textsend(coalesce(string_agg(
       concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ','), ''))), 'hex'), 12)
     FROM pg_hba_file_rules WHERE database <> '{replication}' AND line_number NOT IN (
@@ -72,6 +79,10 @@ pub struct ConfigurationFiles {
     pub hba_digest: String,
     /// The values in force of the parameters that are compared between members.
     pub settings: BTreeMap<String, String>,
+    /// See [`ServerMeasurements`].
+    pub preloaded: BTreeSet<String>,
+    /// The parameters that change what clients get, by the server's own categories, and those of extensions.
+    pub visible: BTreeSet<String>,
 }
 
 impl Session {
@@ -87,7 +98,7 @@ impl Session {
     }
 
     /// Runs a query for one JSON value in the usual database, which needs no login.
-    pub(super) async fn measure<T: DeserializeOwned>(
+    pub(crate) async fn measure<T: DeserializeOwned>(
         &self,
         what: &'static str,
         sql: &str,

@@ -14,6 +14,47 @@ use std::time::Duration;
 /// Deadline of one connection with its commands.
 const DEADLINE: Duration = Duration::from_secs(5);
 
+/// Why a rehearsed connection to another server has failed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PeerFailure {
+    /// There was no response. The network may be the cause.
+    Unanswered(String),
+    /// The server has no free connection.
+    Busy(String),
+    /// The server or this node has refused the connection or a statement.
+    Refused(String),
+}
+
+impl From<PostgresError> for PeerFailure {
+    /// libpq's own messages are in English.
+    fn from(error: PostgresError) -> Self {
+        const UNANSWERED: [&str; 6] = [
+            "timeout expired",
+            "timed out",
+            "No route to host",
+            "Network is unreachable",
+            "Connection reset",
+            "closed the connection unexpectedly",
+        ];
+        const BUSY: [&str; 3] = [
+            "too many clients",
+            "connection slots are reserved",
+            "out of shared memory",
+        ];
+        let text = error
+            .to_string()
+            .replace("psql failed: ", "")
+            .replace("psql: error: ", "");
+        if UNANSWERED.iter().any(|part| text.contains(part)) {
+            Self::Unanswered(text)
+        } else if BUSY.iter().any(|part| text.contains(part)) {
+            Self::Busy(text)
+        } else {
+            Self::Refused(text)
+        }
+    }
+}
+
 impl Postgres {
     /// The state of the server at `endpoint`. `known`: an earlier answer, whose history is reused on the same timeline.
     ///
@@ -78,20 +119,28 @@ impl Postgres {
         serde_json::from_str(&lines.concat()).map_err(|_| unexpected(&lines))
     }
 
-    /// Writes the password file if it is missing, as in a temporary directory after a reboot.
+    /// Whether the password file is as it was written.
+    ///
+    /// # Errors
+    ///
+    /// A password cannot be written to such a file.
+    pub async fn has_intact_pgpass(&self) -> Result<bool, PostgresError> {
+        self.blocking(|postgres: &Self| postgres.setup().has_intact_pgpass())
+            .await
+    }
+
+    /// Writes the password file if it is not, as in a temporary directory after a reboot. Returns whether it did.
     ///
     /// # Errors
     ///
     /// The file cannot be written.
-    pub async fn ensure_pgpass(&self) -> Result<(), PostgresError> {
-        self.blocking(|postgres: &Self| {
-            if crate::files::try_exists(&postgres.setup().pgpass)? {
-                Ok(())
-            } else {
-                postgres.setup().write_pgpass(postgres.owner())
-            }
-        })
-        .await
+    pub async fn repair_pgpass(&self) -> Result<bool, PostgresError> {
+        if self.has_intact_pgpass().await? {
+            return Ok(false);
+        }
+        self.blocking(|postgres: &Self| postgres.setup().write_pgpass(postgres.owner()))
+            .await?;
+        Ok(true)
     }
 
     /// Whether pg_rewind can use this primary. Before version 16 it takes the timeline from the last checkpoint.
@@ -113,15 +162,21 @@ impl Postgres {
         )
     }
 
-    /// Checks that this node can open a replication connection to the server at `endpoint`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Self::identify_remote`].
-    pub async fn check_replication_login(&self, endpoint: &Endpoint) -> Result<(), PostgresError> {
-        self.replication_commands(endpoint, &["IDENTIFY_SYSTEM"])
-            .await
-            .map(drop)
+    /// Opens a replication connection to the server at `endpoint`, as this node's standby would.
+    pub async fn rehearse_stream(&self, endpoint: &Endpoint) -> Result<(), PeerFailure> {
+        let identified = self.replication_commands(endpoint, &["IDENTIFY_SYSTEM"]).await;
+        identified.map(drop).map_err(PeerFailure::from)
+    }
+
+    /// Logs in to the server at `endpoint` as pg_rewind would, and calls the functions with which that reads files.
+    pub async fn rehearse_rewind(&self, endpoint: &Endpoint) -> Result<(), PeerFailure> {
+        const READ: &str = "SELECT FROM pg_catalog.pg_ls_dir('global', true, false) AS name, \
+            pg_catalog.pg_stat_file('PG_VERSION', true) AS status, pg_catalog.pg_read_binary_file('PG_VERSION') AS whole, \
+            pg_catalog.pg_read_binary_file('PG_VERSION', 0, 1, true) AS part LIMIT 1";
+        let program = self
+            .setup()
+            .with_connection(psql(&[READ]), "-d", Remote::Rewind, endpoint);
+        self.lines_of(program).await.map(drop).map_err(PeerFailure::from)
     }
 
     /// Creates a physical replication slot on the server at `endpoint`; returns `false` if it exists already.

@@ -1,8 +1,9 @@
 //! Creates the database roles that Matriarch uses.
 
 use super::connections::Connection;
-use super::session::with_timeout;
+use super::session::{refused, with_timeout};
 use crate::{Login, Postgres, PostgresError, Session};
+use matriarch_core::config::Pgbouncer;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::password::{md5, scram_sha_256};
 use std::time::Duration;
@@ -32,6 +33,41 @@ impl Postgres {
                 .await
         };
         with_timeout("creating roles", DEADLINE, work).await
+    }
+
+    /// Grants the rewind role and PgBouncer's the privileges that they need and have lost, as by `REVOKE CONNECT ... FROM PUBLIC`. Returns
+    /// the statements. A role that was dropped or locked stays so, because that may be the response to a leaked password.
+    pub async fn restore_privileges(&self, session: &Session) -> Result<Vec<String>, PostgresError> {
+        const WHAT: &str = "restore the privileges of its roles";
+        const MISSING: &str = "SELECT pg_catalog.format('GRANT CONNECT ON DATABASE %I TO %I', datname, rolname) \
+            FROM pg_catalog.pg_roles r, pg_catalog.pg_database d \
+            WHERE (rolname::text, datname::text) IN (($1, $2), ($3, $4)) AND NOT pg_catalog.has_database_privilege(r.oid, d.oid, 'CONNECT') \
+            UNION ALL SELECT pg_catalog.format('GRANT EXECUTE ON FUNCTION pg_catalog.%s TO %I', name, rolname) \
+            FROM pg_catalog.pg_roles r, pg_catalog.unnest($5::text[]) AS name \
+            WHERE rolname::text = $1 AND pg_catalog.current_database()::text = $2 \
+            AND NOT pg_catalog.has_function_privilege(r.oid, 'pg_catalog.' || name, 'EXECUTE')";
+        let setup = self.setup();
+        let pooler = setup.pgbouncer.as_ref().map_or("", |login| &login.username);
+        let functions = &REWIND_FUNCTIONS[..];
+        let rewind = &setup.rewind.username;
+        let database = Pgbouncer::AUTH_DATABASE;
+        let connections = &session.connections;
+        let rows = connections
+            .rows(
+                WHAT,
+                MISSING,
+                &[rewind, &setup.database, &pooler, &database, &functions],
+            )
+            .await?;
+        let grants = rows.iter().map(|row| row.try_get(0).map_err(refused(WHAT)));
+        let grants: Vec<String> = grants.collect::<Result<_, _>>()?;
+        if !grants.is_empty() {
+            // There may be no standby.
+            let statements = format!("SET LOCAL synchronous_commit = local; {}", grants.join("; "));
+            let work = async { connections.connect().await?.client.run(WHAT, &statements).await };
+            with_timeout("granting privileges", DEADLINE, work).await?;
+        }
+        Ok(grants)
     }
 
     pub(crate) async fn create_roles_on(&self, client: &Connection, new: bool) -> Result<(), PostgresError> {

@@ -36,6 +36,16 @@ const RETIRED: [&str; 8] = [
     "$::routes.behind",
 ];
 
+/// The codes of conditions that are no longer raised. Every reader takes an unknown code for `other`, so they need no variant.
+const RETIRED_CODES: [&str; 6] = [
+    "configuration-invalid",
+    "hba-invalid",
+    "hba-mismatch",
+    "library-missing",
+    "replication-login-failed",
+    "tls-file-unusable",
+];
+
 /// Fails if `T` does not have the format that is recorded under this name.
 pub fn assert_frozen<T: DeserializeOwned>(name: &str) {
     let file = file(name);
@@ -87,6 +97,12 @@ fn incompatibilities(recorded: &Shape, present: &Shape) -> Vec<String> {
             None if RETIRED
                 .iter()
                 .any(|field| path == field || path.starts_with(&format!("{field}."))) =>
+            {
+                None
+            }
+            None if path
+                .split_once(".code::")
+                .is_some_and(|(_, code)| RETIRED_CODES.contains(&code)) =>
             {
                 None
             }

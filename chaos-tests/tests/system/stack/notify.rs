@@ -203,3 +203,52 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
     let third = cluster.await_converged(RETURN_S).await;
     assert_pooler_is_resumed(&mut cluster, &pooler, third).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pgbouncer_that_has_not_loaded_the_new_primary_is_reported() {
+    let (Some(balancer), Some(pgbouncer)) = (program("haproxy"), program("pgbouncer")) else {
+        return;
+    };
+    let mut cluster = TestCluster::new(2, Options::long_lease());
+    let _balancer = haproxy::start(&balancer, &cluster);
+    std::fs::write(Pooler::hosts_file(&cluster), "").unwrap();
+    let pooler = Pooler::start(&pgbouncer, &cluster, &Servers::Named, "transaction", 6432);
+    cluster.nodes.iter().for_each(|node| configure(&cluster, node));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let old = cluster.await_converged(STARTUP_S).await;
+    let new = cluster.others(old)[0];
+    let client = pooler.client(&cluster);
+    let leads_to = async |node| connects_to(&cluster, &client, node).await;
+    cluster
+        .until("a way to the primary", FAILOVER_S, async || leads_to(old).await)
+        .await;
+    let is_reported = async || {
+        let conditions = cluster.nodes[new].rest.conditions().await?;
+        Some(
+            conditions
+                .iter()
+                .any(|it| it.message.contains("could not be pointed to the primary")),
+        )
+    };
+    assert_eq!(is_reported().await, Some(false));
+
+    let dir = format!("pgbouncer-{}-6432", frontend_ip(&cluster));
+    let file = cluster.dir().join(dir).join("pgbouncer.ini");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, format!("not a setting\n{text}")).unwrap();
+    cluster.switch_over(old, new).await;
+    cluster
+        .until("the condition", RETURN_S, async || {
+            is_reported().await == Some(true)
+        })
+        .await;
+    std::fs::write(&file, text).unwrap();
+    cluster
+        .until("the new primary", RETURN_S, async || leads_to(new).await)
+        .await;
+    cluster
+        .until("no condition", RETURN_S, async || {
+            is_reported().await == Some(false)
+        })
+        .await;
+}

@@ -3,7 +3,7 @@
 use crate::cluster::Failure;
 
 /// Parts of messages that prove a cause outside of the backup. Every other error counts against it.
-const OUTAGES: [&str; 28] = [
+const OUTAGES: [&str; 29] = [
     // The storage or the network. pgBackRest has the codes for a host that cannot be reached, a lock that is held, and a failed service.
     "HostConnectError",
     "ServiceError",
@@ -18,6 +18,7 @@ const OUTAGES: [&str; 28] = [
     "Permission denied",
     "Transport endpoint",
     "Stale file handle",
+    "Input/output error",
     // The resources of the machine.
     "No space left",
     "Disk quota exceeded",

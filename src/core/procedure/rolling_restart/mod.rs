@@ -19,10 +19,11 @@ use crate::cluster::{
     Act, Code, MemberName, PostgresReport, PostgresState, ProcedureOutcome, Refusal, Report, RestartPhase,
     Revision, Role, RollingRestart, State, Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
 };
+use crate::decide::capabilities::Capabilities;
 use crate::decide::sites::is_local_standby;
 use crate::decide::slots::is_promotable;
 use crate::decide::switchover::{choose_candidate, knows_slots, preparation};
-use crate::decide::sync::{is_avoided, may_acknowledge};
+use crate::decide::sync::may_acknowledge;
 use crate::decide::view::{View, restores, streams};
 use crate::text::Message;
 
@@ -288,11 +289,12 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
 
 /// Checks that none of these members is known to be unable to start. A standby tests that again before it stops.
 fn check_installations(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
+    let capabilities = Capabilities::of(view);
     let failed = members
         .iter()
-        .find_map(|name| Some((name, view.fresh(name)?.report.monitoring.start_error()?)));
+        .find_map(|name| Some((name, capabilities.why_not_restarted(&view.fresh(name)?.report)?)));
     failed.map_or(Ok(()), |(name, why)| {
-        Err(refusal!("PostgreSQL on {name} could not be started again: {why}"))
+        Err(refusal!("{name} is not restarted, because {why}"))
     })
 }
 
@@ -483,7 +485,7 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
         let should_count = is_quorum
             && Some(name) != state.primacy.holder()
             && state.member(name).is_some_and(may_acknowledge)
-            && !is_avoided(state, report, evidence.view.holding().map(|it| &it.report))
+            && !Capabilities::of(evidence.view).is_avoided(report)
             && !is_delayed(report)
             && !is_local_standby(state, evidence.view.settings, name);
         if should_count && !state.sync.acknowledges(name, report.info.incarnation) {

@@ -1,0 +1,44 @@
+//! `matriarch trial-start`: started by a daemon to test whether it could be started again.
+
+use crate::cli::{CliError, Console};
+use crate::daemon;
+use crate::node::TRIAL_UNKNOWN;
+use clap::Args;
+use matriarch_core::config;
+use std::ffi::OsString;
+
+/// Test a start of the daemon.
+#[derive(Args, Debug)]
+pub struct TrialStart {
+    /// Configuration file that the daemon was started with
+    file: OsString,
+    /// Also open a copy of the Raft store
+    #[arg(long)]
+    store: bool,
+    /// Ignore the `postgresql` section
+    #[arg(long)]
+    witness: bool,
+}
+
+impl TrialStart {
+    /// Prints the obstacle, if there is one, and returns the exit code.
+    pub(crate) fn execute(self, console: &mut Console<'_>) -> Result<u8, CliError> {
+        let mut config = match config::load(self.file.as_ref(), &std::env::vars().collect()) {
+            Ok(loaded) => loaded.config,
+            Err(problems) => {
+                problems
+                    .iter()
+                    .try_for_each(|problem| console.say(&problem.to_string()))?;
+                return Ok(1);
+            }
+        };
+        if self.witness {
+            config.postgresql = None;
+        }
+        let Err(why) = daemon::trial_start(&config, self.store) else {
+            return Ok(0);
+        };
+        console.say(&why.to_string())?;
+        Ok(if why.is_inconclusive() { TRIAL_UNKNOWN } else { 1 })
+    }
+}
