@@ -747,6 +747,9 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
         .iter()
         .map(|text| Condition::new(Code::CertificateExpiring, text))
         .collect();
+    // This names the file before a trial start has failed twice.
+    let unusable = certificates.unusable.iter();
+    found.extend(unusable.map(|text| Condition::new(Code::CannotStart, text)));
     found.extend(
         parts
             .proxy

@@ -68,12 +68,12 @@ impl Repository {
         let mut is_wal_intact = false;
         let mut has_result = false;
         let mut unopened = Vec::new();
-        let mut outage = None;
+        let (outages, mut outage) = tokio::sync::mpsc::channel(1);
         let read = |line: &str| {
             if let Some((_, why)) = line.split_once("INFO: invalid result ") {
                 let failure = self.failure("could not verify the repository", why);
                 if !failure.is_permanent() {
-                    outage = Some(failure);
+                    let _ = outages.try_send(failure);
                 }
             }
             let fields: Vec<_> = line
@@ -102,15 +102,14 @@ impl Repository {
                 _ => {}
             }
         };
-        let ran = self
-            .run(
-                self.command("verify", LONG)
-                    .args(["--output=text", "--verbose", "--log-level-console=info"]),
-                read,
-            )
-            .await;
-        if let Some(outage) = outage {
-            return Err(outage);
+        let options = ["--output=text", "--verbose", "--log-level-console=info"];
+        // It would wait for 15 s for each further file that it cannot read.
+        let ran = tokio::select! {
+            Some(failure) = outage.recv() => return Err(failure),
+            ran = self.run(self.command("verify", LONG).args(options), read) => ran,
+        };
+        if let Ok(failure) = outage.try_recv() {
+            return Err(failure);
         }
         // It does not say why it could not use a manifest.
         for label in BTreeSet::from_iter(unopened) {
