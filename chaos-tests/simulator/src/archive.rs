@@ -20,8 +20,9 @@ use std::task::{Context, Waker};
 const SEGMENT: u64 = 256 << 10;
 /// Interval between two rounds of a node, microseconds, and how many files its archiver handles in one.
 const ROUND: (u64, usize) = (400_000, 3);
-/// Time that a healed cluster has to complete the archive, microseconds.
-const BOUND: u64 = 30_000_000;
+/// Time that a healed cluster has to complete the archive, microseconds. A switchover for a timeline collision that the faults have
+/// canceled is repeated only after a minute.
+const BOUND: u64 = 90_000_000;
 /// The contents of a drill's history file.
 const FOREIGN: u64 = 1;
 

@@ -3,7 +3,8 @@
 //! One seed is one run. A run picks a mode (`synchronous_mode` off, on, quorum), a layout (three data nodes, or two and a
 //! witness), clocks, and a scenario of faults and operators' requests (immediate and scheduled switchovers, failovers with
 //! accepted data loss, pauses, tags, removal and readmission of members). It simulates 18 seconds, heals all faults (sometimes
-//! except one direction of one link) and requires that the cluster serves clients again.
+//! except one direction of one link) and requires that the cluster serves clients again. A run of mixed faults then loses one machine, and
+//! must survive that if `status` would predict so.
 //!
 //! ```text
 //!    product code                               model
@@ -68,6 +69,7 @@ mod operations;
 mod operator;
 mod oracle;
 mod postgres;
+mod prediction;
 mod procedure;
 mod raft;
 mod random;
@@ -272,6 +274,14 @@ fn simulate(
         });
         if recovered && is_fully_healed {
             archive::check(&mut world);
+            if plain
+                && matches!(
+                    scenario,
+                    Scenario::Mix | Scenario::OrdersMix | Scenario::ImpairedMix
+                )
+            {
+                prediction::check(&mut world, BOUND);
+            }
         }
         if !recovered && world.oracle.broken.is_none() {
             world.break_promise(format!(
