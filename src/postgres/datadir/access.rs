@@ -10,6 +10,13 @@ use std::path::Path;
 
 /// The directories that a server needs besides those of a trial start.
 const MORE_DIRS: [&str; 3] = ["pg_wal", "pg_logical/mappings", "pg_logical/snapshots"];
+/// The files at the top that a start reads.
+const READ: [&str; 4] = [
+    "PG_VERSION",
+    "pg_hba.conf",
+    "postgresql.auto.conf",
+    "postgresql.conf",
+];
 /// The files at the top that a start writes.
 const WRITTEN: [&str; 2] = ["postmaster.opts", "postmaster.pid"];
 /// The files at the top with which a start fails.
@@ -49,6 +56,11 @@ impl PgData {
                 (Some(format!("{} exists", path.display())), &mut found.start)
             } else if is(&DIRS) || is(&MORE_DIRS) || is(&WRITTEN) {
                 (examine(&path, AccessFlags::W_OK, &mut budget), &mut found.start)
+            } else if is(&READ) {
+                (
+                    examine(&path, AccessFlags::empty(), &mut budget),
+                    &mut found.start,
+                )
             } else {
                 (examine(&path, AccessFlags::empty(), &mut budget), &mut found.copy)
             };
