@@ -243,6 +243,8 @@ impl PgbouncerClient {
     }
 
     async fn reload(&mut self, at: &Endpoint) -> io::Result<()> {
+        // After a failure the file must be written again, even if the former primary returns.
+        self.state.host = None;
         if let Some(file) = &self.section.hosts_file {
             let text = hosts(&self.section.databases, at);
             if std::fs::read_to_string(file).ok().as_deref() != Some(&text) {
