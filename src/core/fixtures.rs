@@ -279,6 +279,7 @@ fn measurements() -> Measurements {
         collations: Some(Default::default()),
         replication_errors: Some(Default::default()),
         rehearsed: RehearsalTimes {
+            pages: None,
             daemon: at,
             server: at,
             files: at,

@@ -156,14 +156,15 @@ async fn what_the_daemon_owns_is_repaired_and_other_obstacles_of_a_start_are_nam
     let odd = cluster.others(primary)[0];
     let node = &cluster.nodes[odd];
     let text = fs::read_to_string(node.file()).unwrap();
-    fs::write(node.file(), "tags: [\n").unwrap();
-    await_rehearsal(
-        &cluster,
-        "",
-        2,
-        &format!("[cannot-start] {}: its daemon", node.name),
-    )
-    .await;
+    let mut misplaced: Value = serde_json::from_str(&text).unwrap();
+    misplaced["postgresql"]["listen"] = json!("postgres:hunter2");
+    fs::write(node.file(), misplaced.to_string()).unwrap();
+    let condition = format!("[cannot-start] {}: its daemon", node.name);
+    let printed = await_rehearsal(&cluster, "", 2, &condition).await;
+    assert!(
+        printed.contains("postgresql.listen") && !printed.contains("hunter2"),
+        "{printed}"
+    );
     let (code, printed) = command(&cluster, "restart --rolling --force").await;
     assert!(
         code != 0 && printed.contains("could not be started again"),
@@ -233,8 +234,15 @@ async fn a_damaged_page_is_found_and_its_copy_is_kept_until_the_operator_replace
 
     // The finding outlasts a reboot.
     let before = cloned_at(&cluster.nodes[odd]);
+    cluster.nodes[sound].command("pause --wait").await;
     cluster.nodes[odd].kill_all();
     cluster.nodes[odd].start();
+    // In a pause its server stays down, so that no scrub is possible.
+    let is_reported = async || command(&cluster, "status").await.1.contains(&condition);
+    cluster.until("the damage", RETURN_S, is_reported).await;
+    let (_, text) = command(&cluster, &format!("rehearse --scrub {name}")).await;
+    assert!(text.contains("UNKNOWN: not every"), "{text}");
+    cluster.nodes[sound].command("resume --wait").await;
     await_rehearsal(&cluster, "", 1, &condition).await;
     let names = format!("commits wait for 1 of: {}\n", cluster.nodes[sound].name);
     let is_avoided =

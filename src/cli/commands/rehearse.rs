@@ -9,7 +9,7 @@ use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Assessment, Capability, Finding, Severity};
+use matriarch_core::cluster::{Assessment, Capability, Finding, ScrubStatus, Severity};
 use matriarch_core::health::{Health, MemberHealth};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Test now whether each member could be restarted, promoted and followed.
 #[derive(Args, Debug)]
-#[command(after_help = "Exit status: that of `matriarch status`, and at least 3 if a result is missing.")]
+#[command(after_help = "Exit status: that of `matriarch status`, but 3 instead of 0 if a result is missing.")]
 pub struct Rehearse {
     /// Name of the cluster; may be omitted if the configuration file has it
     cluster: Option<String>,
@@ -35,11 +35,17 @@ pub struct Rehearse {
 
 impl Rehearse {
     /// Returns the exit code.
-    pub(crate) async fn execute(
-        mut self,
-        target: &Target,
-        console: &mut Console<'_>,
-    ) -> Result<u8, CliError> {
+    pub(crate) async fn execute(self, target: &Target, console: &mut Console<'_>) -> Result<u8, CliError> {
+        match self.rehearse(target, console).await {
+            Ok(severity) => Ok(severity.exit_code()),
+            Err(why) => {
+                let _ = console.print_raw(&status::unknown(&why));
+                Ok(Severity::Unknown.exit_code())
+            }
+        }
+    }
+
+    async fn rehearse(mut self, target: &Target, console: &mut Console<'_>) -> Result<Severity, CliError> {
         let mut cluster =
             Cluster::find_with_members(target, self.cluster.as_deref(), &mut self.member, console).await?;
         let members = cluster.all_members().await?;
@@ -73,37 +79,55 @@ impl Rehearse {
             }
             is_complete = false;
         }
+        let mut scrubbed_at = began;
         let health = loop {
             let waited_ms = clock::now().since(began);
             let health: Health = cluster.get("/status").await?.escaped().parse("a health report")?;
             let findings = || health.members.iter().flat_map(|member| &member.capabilities);
             let is_old = findings().any(|it| it.age_ms.is_some_and(|ms| ms > waited_ms));
-            let is_missing = findings().any(|it| it.age_ms.is_none());
+            let is_missing = findings().any(|it| it.age_ms.is_none())
+                || health.members.iter().any(|it| it.capabilities.is_empty());
+            let scrubs = Vec::from_iter(self.missing_scrubs(&health, waited_ms));
+            if scrubs.iter().flatten().any(|it| it.is_running) {
+                scrubbed_at = clock::now();
+            }
+            let may_scrub =
+                |scrub: &Option<&ScrubStatus>| scrub.is_none_or(|it| it.is_running || it.obstacle.is_none());
             let is_pending = (is_old && is_complete && waited_ms < PATIENCE_MS)
-                || ((is_old || is_missing) && waited_ms < MISSING_MS);
-            let is_scrubbing = |member: &MemberHealth| {
-                self.is_scrubbed(member.name.as_str())
-                    && member.scrub.as_ref().is_some_and(|it| it.is_running)
-            };
-            if !is_pending && !health.members.iter().any(is_scrubbing) {
-                is_complete &= !is_old && !is_missing;
+                || ((is_old || is_missing) && waited_ms < MISSING_MS)
+                || (scrubs.iter().any(may_scrub) && clock::now().since(scrubbed_at) < MISSING_MS);
+            if !is_pending {
+                is_complete &= !is_old && !is_missing && scrubs.is_empty();
                 break health;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        let unscrubbed = |member: &MemberHealth| {
-            self.is_scrubbed(member.name.as_str())
-                && member.scrub.as_ref().is_some_and(|it| it.obstacle.is_some())
-        };
-        is_complete &= !health.members.iter().any(unscrubbed);
         console.print_raw(&table(&health.members).render())?;
         console.print_raw(&status::conditions(&health, console.style()))?;
-        let least = if is_complete {
-            Severity::Ok
-        } else {
-            Severity::Unknown
+        if is_complete {
+            return Ok(health.status);
+        }
+        console.print_raw("UNKNOWN: not every rehearsal or scrub has a new result\n")?;
+        Ok(health.status.max(Severity::Unknown))
+    }
+
+    /// The state of each requested scrub that has not been completed since the request.
+    fn missing_scrubs<'a>(
+        &self,
+        health: &'a Health,
+        waited_ms: u64,
+    ) -> impl Iterator<Item = Option<&'a ScrubStatus>> {
+        let is_missing = move |member: &&MemberHealth| {
+            let mut capabilities = member.capabilities.iter();
+            self.is_scrubbed(member.name.as_str())
+                && capabilities.any(|it| it.capability == Capability::StartServer)
+                && member.scrub_age_ms.is_none_or(|ms| ms > waited_ms)
         };
-        Ok(health.status.max(least).exit_code())
+        health
+            .members
+            .iter()
+            .filter(is_missing)
+            .map(|it| it.scrub.as_ref())
     }
 
     fn is_scrubbed(&self, name: &str) -> bool {

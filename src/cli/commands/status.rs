@@ -31,6 +31,11 @@ pub struct Status {
     watching: WatchOptions,
 }
 
+/// The output when the health could not be determined.
+pub(super) fn unknown(why: &CliError) -> String {
+    format!("UNKNOWN: {}\n", lines(&why.to_string()))
+}
+
 impl Status {
     /// Returns the exit code. Every failure to get an answer is `unknown`.
     pub(crate) async fn execute(self, target: &Target, console: &mut Console<'_>) -> Result<u8, CliError> {
@@ -43,10 +48,7 @@ impl Status {
                     Severity::Unknown,
                     format!("{}\n", json!({"status": "unknown", "error": why.to_string()})),
                 ),
-                Err(why) => (
-                    Severity::Unknown,
-                    format!("UNKNOWN: {}\n", lines(&why.to_string())),
-                ),
+                Err(why) => (Severity::Unknown, unknown(&why)),
             };
             let Some(period) = self.watching.period() else {
                 // A closed pipe must not turn the result into a success.

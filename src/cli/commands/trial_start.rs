@@ -4,7 +4,7 @@ use crate::cli::{CliError, Console};
 use crate::daemon;
 use crate::node::TRIAL_UNKNOWN;
 use clap::Args;
-use matriarch_core::config;
+use matriarch_core::config::{self, Problem};
 use std::ffi::OsString;
 
 /// Test a start of the daemon.
@@ -28,7 +28,7 @@ impl TrialStart {
             Err(problems) => {
                 problems
                     .iter()
-                    .try_for_each(|problem| console.say(&problem.to_string()))?;
+                    .try_for_each(|problem| console.say(&public(problem)))?;
                 return Ok(1);
             }
         };
@@ -41,4 +41,17 @@ impl TrialStart {
         console.say(&why.to_string())?;
         Ok(if why.is_inconclusive() { TRIAL_UNKNOWN } else { 1 })
     }
+}
+
+/// Describes an error of the node file for `GET /status`, which anybody may read. A message about a line or a key can quote a secret.
+fn public(problem: &Problem) -> String {
+    if problem.line.is_none() && problem.key.is_empty() {
+        return problem.to_string();
+    }
+    let message = "invalid; run `matriarch check` on that node for the reason".to_owned();
+    Problem {
+        message,
+        ..problem.clone()
+    }
+    .to_string()
 }

@@ -87,6 +87,9 @@ pub struct RehearsalTimes {
     pub databases: Option<Moment>,
     /// Its connections to the other servers.
     pub connections: Option<Moment>,
+    /// The last scrub that its running server has completed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pages: Option<Moment>,
 }
 
 /// What a member's connections to the other servers have shown, besides the errors of its replication logins.
@@ -111,7 +114,7 @@ pub struct ScrubStatus {
     /// When all pages were last verified, milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finished_ms: Option<u64>,
-    /// Whether a scrub runs, or is about to.
+    /// Whether a scrub runs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_running: bool,
     /// Why there can be none, or why the last one did not finish.

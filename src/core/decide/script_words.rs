@@ -220,6 +220,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
             postgres.role = role(value);
         }
         "starting" => postgres.state = PostgresState::Starting,
+        "unanswered" => postgres.state = PostgresState::Unknown,
         "unopened" => {
             postgres.state = PostgresState::Starting;
             postgres.replayed = None;

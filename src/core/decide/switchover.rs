@@ -36,6 +36,8 @@ use crate::cluster::{
 
 /// How long to wait for the candidate once the primary is down: a clean stop has already sent it all WAL.
 const CATCH_UP_MS: u64 = 1_000;
+/// How long to wait for a candidate whose server or daemon has stopped answering, as on a busy machine, once the primary is down.
+const UNKNOWN_MS: u64 = 4_000;
 /// How long to wait for a candidate that only has to start, connect or catch up.
 pub const CANDIDATE_WAIT_MS: u64 = 2_000;
 /// Longest usual time between the making of a report and its arrival, ms. The age of its probe does not include it.
@@ -133,20 +135,22 @@ fn loss_reason(holder: &MemberName, why: &str, end: Option<WalEnd>, target: &Can
     )
 }
 
-/// Whether the candidate may still receive WAL: its position is final only once its stream has ended.
+/// Whether the candidate may still turn out to have all WAL. Its position is final once its stream has ended; a late answer shows nothing.
 fn awaits_candidate(view: &View<'_>, holder: &ReceivedReport, to: &MemberName) -> bool {
     let ended_at = holder.ended_at.unwrap_or(holder.at);
-    if view.now >= ended_at.plus(view.with_distance(CATCH_UP_MS)) {
+    let Some(received) = view.reports.get(to) else {
         return false;
-    }
-    view.fresh(to).is_some_and(|received| {
-        let postgres = received.report.postgres.as_ref();
-        postgres.is_some_and(|postgres| {
-            let running = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
-            let is_final = received.at > ended_at && !postgres.is_streaming();
-            running && !is_final
-        })
-    })
+    };
+    let Some(postgres) = &received.report.postgres else {
+        return false;
+    };
+    let may_answer = postgres.role == Role::Replica
+        && matches!(postgres.state, PostgresState::Running | PostgresState::Unknown)
+        && view.now.since(received.sampled_at()) < view.with_distance(UNKNOWN_MS);
+    let answers = postgres.state == PostgresState::Running && view.fresh(to).is_some();
+    let is_final = answers && received.at > ended_at && !postgres.is_streaming();
+    let is_behind = received.sampled_at() >= ended_at.plus(view.with_distance(CATCH_UP_MS));
+    may_answer && !is_final && !is_behind
 }
 
 /// The last primary is silent or its epoch is fenced, and its lease has expired.

@@ -130,6 +130,9 @@ pub struct MemberHealth {
     /// The same, for display.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_summary: Option<String>,
+    /// How long ago the last scrub began that its running server has completed, milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_age_ms: Option<u64>,
     /// The results of its self-tests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_tests: Option<crate::cluster::SelfTests>,
@@ -378,6 +381,10 @@ impl<'a> Evidence<'a> {
             }),
             scrub: report.and_then(measurements).and_then(|all| all.scrub.clone()),
             scrub_summary: report.and_then(capabilities::scrub_summary),
+            scrub_age_ms: report.and_then(|report| {
+                let ms = report.sent_at.since(measurements(report)?.rehearsed.pages?);
+                Some(ms.saturating_add(self.age_ms(report.member())))
+            }),
             self_tests: report.map(|report| report.self_tests.clone()),
             set_aside: report
                 .and_then(measurements)

@@ -175,7 +175,9 @@ impl Monitor {
         let (databases, collations) = self.collations.value().cloned().flatten().unzip();
         let (server, installation) = self.installation.value().cloned().flatten().unzip();
         let (daemon, daemon_error) = self.daemon_start.value().cloned().unzip();
+        let (pages, scrub) = self.scrubs.value().cloned().flatten().unzip();
         let rehearsed = RehearsalTimes {
+            pages: pages.flatten(),
             daemon,
             server,
             databases,
@@ -192,7 +194,7 @@ impl Monitor {
             installation,
             daemon_error: daemon_error.flatten(),
             rehearsed,
-            scrub: self.scrubs.value().cloned().flatten(),
+            scrub,
             hold_error: self.hold_library.value().cloned().flatten(),
             uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
@@ -208,8 +210,9 @@ impl Monitor {
 struct Input {
     config: Arc<Config>,
     settings: Arc<Settings>,
-    /// In a standby cluster: the local PostgreSQL, running or not.
-    standby: Option<Postgres>,
+    /// The local PostgreSQL, running or not.
+    postgres: Option<Postgres>,
+    is_standby_cluster: bool,
     /// The running server.
     server: Option<(PostgresOps, Arc<Probe>)>,
     /// Its postmaster; a change discards the measurements of the server.
@@ -301,10 +304,8 @@ impl Input {
             is_paused: observed.state.pause.is_on(),
             config: observed.config.clone(),
             settings: observed.settings.clone(),
-            standby: match ops {
-                Some(ops) if observed.state.primacy.is_standby() => Some(ops.postgres.clone()),
-                _ => None,
-            },
+            postgres: ops.map(|ops| ops.postgres.clone()),
+            is_standby_cluster: state.primacy.is_standby(),
             server: ops.cloned().zip(probe.cloned()),
             postmaster,
             processes: [

@@ -190,7 +190,10 @@ fn measure_machine(input: &Input) -> Measurements {
         inodes,
         outdated,
         error,
-        installed_majors: input.standby.as_ref().map(postgres::Postgres::installed_majors),
+        installed_majors: match &input.postgres {
+            Some(postgres) if input.is_standby_cluster => Some(postgres.installed_majors()),
+            _ => None,
+        },
         networks: Some(networks()),
         shared_settings: shared_settings(&input.config),
         ..Measurements::default()

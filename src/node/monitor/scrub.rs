@@ -21,17 +21,21 @@ pub(super) struct Scrubs {
     /// As it is on disk; `None` until that was read for this postmaster.
     record: Option<ScrubRecord>,
     running: Option<OwnedTask<ScrubOutcome>>,
+    /// When the running or last scrub of this postmaster began.
+    began_at: Option<Moment>,
+    /// The same for the last one that was completed.
+    completed: Option<Moment>,
     /// When the checksum failures were last counted.
     counted_at: Option<Moment>,
     has_checksums: bool,
-    /// The last request for which a scrub was begun, or could not be.
+    /// The last request for which a scrub was begun.
     answered: Option<Moment>,
 }
 
 impl Check for Scrubs {
     type Input = Input;
-    /// `None` without a running server.
-    type Value = Option<ScrubStatus>;
+    /// With the beginning of the last complete scrub of this postmaster; `None` if there is nothing to tell.
+    type Value = Option<(Option<Moment>, ScrubStatus)>;
     const SUBJECT: &str = "the checksums";
     const DEADLINE_MS: u64 = 60_000;
 
@@ -61,21 +65,27 @@ impl Check for Scrubs {
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
-        let (Some((ops, probe)), Some(section)) = (&input.server, &input.config.postgresql) else {
-            return Ok(None);
-        };
         let file = input.config.raft.data_dir.join(FILE);
+        let (Some((ops, probe)), Some(section)) = (&input.server, &input.config.postgresql) else {
+            return Ok(known_damage(file, input).await.map(|status| (None, status)));
+        };
         let mut record = match &self.record {
             Some(record) => record.clone(),
             None => load(file.clone(), ops.postgres.clone(), input).await?,
         };
         let now_ms = clock::wall_ms();
         let is_supported = probe.server_version / 10_000 >= SCRUB_SINCE;
-        if let Some(outcome) = self.running.as_mut().and_then(FutureExt::now_or_never) {
+        let outcome = self.running.as_mut().and_then(FutureExt::now_or_never);
+        let has_ended = outcome.is_some();
+        if let Some(outcome) = outcome {
             self.running = None;
             let outcome = outcome.map_err(Failure::transient)?;
             log(&outcome);
+            let before = record.finished_ms;
             record.scrubbed(outcome, now_ms);
+            if record.finished_ms != before {
+                self.completed = self.began_at;
+            }
         }
         // A scrub's own failures are counted too.
         if self.running.is_none() && input.is_due(self.counted_at, SLOW_MS) {
@@ -94,9 +104,13 @@ impl Check for Scrubs {
             Some(_) => None,
         };
         let is_requested = input.requests.scrub > self.answered;
-        let is_due = record.is_due(now_ms, input.settings.scrub_interval_ms) && !input.is_paused;
-        let is_wanted = obstacle.is_none() && (is_requested || is_due);
-        if is_wanted && self.running.is_none() && !input.is_changing_primary {
+        // Only an operator's request may compete with the work that follows a promotion.
+        let is_due = record.is_due(now_ms, input.settings.scrub_interval_ms)
+            && !input.is_paused
+            && !input.is_changing_primary;
+        // A failure is confirmed at once, also in a pause.
+        let is_unconfirmed = has_ended && record.is_suspect() && record.interrupted.is_none();
+        if obstacle.is_none() && (is_requested || is_due || is_unconfirmed) && self.running.is_none() {
             let postgres = ops.postgres.clone();
             let own = section.connect.clone();
             let rate = input.settings.scrub_max_rate;
@@ -104,11 +118,12 @@ impl Check for Scrubs {
             tracing::info!("verifying the checksums of all pages");
             let scrub = async move { Box::pin(postgres.scrub(&own, rate, is_urgent)).await };
             self.running = Some(tokio::spawn(scrub).into());
+            self.began_at = Some(clock::now());
             self.answered = input.requests.scrub;
         }
         let status = ScrubStatus {
             finished_ms: record.finished_ms,
-            is_running: is_wanted || self.running.is_some(),
+            is_running: self.running.is_some(),
             obstacle: obstacle.or_else(|| Some(record.interrupted.clone()?.1)),
             damage: record.damage.clone(),
         };
@@ -118,8 +133,18 @@ impl Check for Scrubs {
                 tracing::warn!("could not write {FILE}: {why}");
             }
         }
-        Ok(Some(status))
+        Ok(Some((self.completed, status)))
     }
+}
+
+/// The damage that is recorded for the data of a server that does not run.
+async fn known_damage(file: PathBuf, input: &Input) -> Option<ScrubStatus> {
+    let record = load(file, input.postgres.clone()?, input).await.ok()?;
+    Some(ScrubStatus {
+        finished_ms: record.finished_ms,
+        damage: Some(record.damage?),
+        ..ScrubStatus::default()
+    })
 }
 
 /// The record of the present copy of the data. The members' first scrubs are spread over the second half of the interval.
