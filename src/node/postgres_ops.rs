@@ -144,6 +144,15 @@ impl PostgresOps {
         self.settings.effective(settings, self.postgres.version().major)
     }
 
+    /// See [`SettingsFilter::try_restart`].
+    pub(super) async fn try_restart(
+        &self,
+        settings: &Settings,
+    ) -> Result<Result<Vec<String>, Failure>, Failure> {
+        let own = self.settings.section.parameters.clone();
+        self.filter.try_restart(self.effective(settings), own).await
+    }
+
     /// The first backup repository that is not detached.
     pub(super) fn repository(&self) -> Result<postgres::Repository, Failure> {
         let config = self

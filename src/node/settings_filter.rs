@@ -151,6 +151,7 @@ impl SettingsFilter {
     pub(super) async fn try_restart(
         &self,
         mut effective: Effective,
+        own: BTreeMap<String, String>,
     ) -> Result<Result<Vec<String>, Failure>, Failure> {
         let (last, reported) = {
             let checked = self.checked.lock().await;
@@ -161,14 +162,23 @@ impl SettingsFilter {
             (checked.last.clone().unwrap_or_default(), checked.waits.clone())
         };
         let filter = self.clone();
-        let trial = tokio::task::spawn_blocking(move || filter.trial(&effective)).await;
-        let trial = trial.map_err(Failure::transient)?;
-        match self
+        let prepare = move || {
+            let trial = filter.trial(&effective);
+            let dirs = filter
+                .postgres
+                .postmaster()
+                .check_run_dirs(&trial.parameters, &own);
+            (trial, dirs)
+        };
+        let (trial, dirs) = tokio::task::spawn_blocking(prepare)
+            .await
+            .map_err(Failure::transient)?;
+        let tried = self
             .postgres
             .start_check()
             .restart(&trial, &last.parameters)
-            .await
-        {
+            .await;
+        match tried.and_then(|refused| dirs.map(|()| refused)) {
             Ok(refused) => Ok(Ok(refused
                 .into_iter()
                 .map(|it| it.name)
@@ -423,6 +433,7 @@ impl SettingsFilter {
             let included = known.unwrap_or_else(|| suppressed.filter_map(read).collect());
             let mut all = included.clone();
             all.extend(given);
+            all.extend(postgres.conf().altered());
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)
         };
         let made = tokio::task::spawn_blocking(work).await;

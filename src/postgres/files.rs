@@ -203,10 +203,16 @@ pub(super) fn remove_file(path: &Path) -> Result<(), PostgresError> {
     }
 }
 
-/// Removes a directory and its contents if it exists; symbolic links in it are not followed.
+/// Removes a directory and its contents if it exists; symbolic links in it are not followed. An entry that cannot be removed does not
+/// keep the others.
 pub(super) fn remove_tree(path: &Path) -> Result<(), PostgresError> {
     match access(path, || fs::remove_dir_all(path)) {
         Err(why) if why.kind() != ErrorKind::NotFound => {
+            let _as_owner = as_owner();
+            let entries = (!path.is_symlink()).then(|| path.read_dir());
+            for entry in entries.into_iter().flatten().flatten().flatten() {
+                let _ = fs::remove_dir_all(entry.path()).or_else(|_| fs::remove_file(entry.path()));
+            }
             Err(PostgresError::file("remove the directory", path)(why))
         }
         _ => Ok(()),

@@ -169,6 +169,7 @@ fn inspect(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
     let found = if pg.present {
         DataDir::Present(Control {
+            next_xid: 3,
             recovery_timeline: Timeline(0),
             consistent_at: None,
             system_id: pg.system.0,

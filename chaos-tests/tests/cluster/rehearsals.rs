@@ -4,7 +4,8 @@ use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::damage::{self, Dice, TABLE};
 use matriarch_chaos::{Node, STARTUP_S, TestCluster, generated, plain};
 use serde_json::{Value, json};
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::task::LocalSet;
@@ -225,7 +226,7 @@ async fn a_damaged_page_is_found_and_its_copy_is_kept_until_the_operator_replace
     };
     let name = cluster.nodes[odd].name.clone();
     let condition = format!(
-        "[data-damaged] {name}: its data is damaged: pages do not match their checksums, or cannot be read, in base/"
+        "[data-damaged] {name}: its data is damaged: pages are invalid, missing or unreadable in base/"
     );
     damage::flip_bit(&cluster.nodes[odd], 5_000).await;
     let (code, text) = command(&cluster, "rehearse --scrub").await;
@@ -241,7 +242,10 @@ async fn a_damaged_page_is_found_and_its_copy_is_kept_until_the_operator_replace
     let is_reported = async || command(&cluster, "status").await.1.contains(&condition);
     cluster.until("the damage", RETURN_S, is_reported).await;
     let (_, text) = command(&cluster, &format!("rehearse --scrub {name}")).await;
-    assert!(text.contains("UNKNOWN: not every"), "{text}");
+    assert!(
+        text.contains("UNKNOWN: not every") && text.contains(&condition),
+        "{text}"
+    );
     cluster.nodes[sound].command("resume --wait").await;
     await_rehearsal(&cluster, "", 1, &condition).await;
     let names = format!("commits wait for 1 of: {}\n", cluster.nodes[sound].name);
@@ -268,6 +272,95 @@ async fn a_damaged_page_is_found_and_its_copy_is_kept_until_the_operator_replace
         .await;
     assert!(read.is_err(), "{read:?}");
     await_rehearsal(&cluster, "", 1, &condition).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_a_base_backup_overlooks_is_found() {
+    if plain::major() < 15 {
+        matriarch_chaos::skipped!("PostgreSQL 15 or newer is needed");
+        return;
+    }
+    let Some((cluster, primary)) = start().await else {
+        return;
+    };
+    let node = &cluster.nodes[cluster.others(primary)[0]];
+    let scrub = format!("--scrub {}", node.name);
+    node.postgres.sql("CHECKPOINT").await.unwrap();
+    let name = format!("SELECT pg_relation_filepath('{TABLE}')");
+    let name = node.postgres.sql(&name).await.unwrap();
+    let table = node.data_dir().join(&name);
+    let intact = fs::read(&table).unwrap();
+    for first_sector in [0, 0x55] {
+        let mut bytes = intact.clone();
+        bytes[8_192..][..512].fill(first_sector);
+        fs::write(&table, bytes).unwrap();
+        let (code, text) = command(&cluster, &format!("rehearse {scrub}")).await;
+        assert!(code != 0 && text.contains(&name), "{text}");
+    }
+    fs::write(&table, intact).unwrap();
+    let renamed = table.with_extension("bak");
+    fs::hard_link(&table, &renamed).unwrap();
+    await_rehearsal(&cluster, &scrub, 1, "no member could be cloned").await;
+    fs::remove_file(&renamed).unwrap();
+    await_rehearsal(&cluster, &scrub, 0, "").await;
+    fs::remove_file(&table).unwrap();
+    await_rehearsal(&cluster, &scrub, 1, &name).await;
+    fs::remove_file(node.data_dir().join("pg_xact/0000")).unwrap();
+    await_rehearsal(&cluster, "", 1, "pg_xact/0000 was missing").await;
+    assert_eq!(node.rest.get("/replica").await.unwrap().0, 503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_that_only_a_start_or_a_rewind_uses_are_examined() {
+    let Some((mut cluster, old)) = start().await else {
+        return;
+    };
+    // Root's files neither turn a rewind into a clone, nor keep old copies.
+    for node in &cluster.nodes {
+        fs::write(node.data_dir().join("notes"), "root's").unwrap();
+        fs::set_permissions(node.data_dir().join("notes"), Permissions::from_mode(0o644)).unwrap();
+    }
+    let before = cloned_at(&cluster.nodes[old]);
+    let new = fail_over(&mut cluster, old).await;
+    cluster.nodes[old].start();
+    cluster.await_converged(RETURN_S).await;
+    assert_eq!(cloned_at(&cluster.nodes[old]), before);
+    let node = &cluster.nodes[old];
+    fs::create_dir_all(node.data_dir().join("roots/dir")).unwrap();
+    for _ in 0..2 {
+        node.command(&format!("reinit main {} --force --wait", node.name))
+            .await;
+    }
+    let is_freed = async || {
+        let dirs = node.dir.read_dir().unwrap().flatten();
+        dirs.filter(|dir| dir.path().join("base").exists()).count() == 1
+    };
+    cluster
+        .until("the old copies are removed", RETURN_S, is_freed)
+        .await;
+
+    let history = cluster.nodes[new].data_dir().join("pg_wal/00000002.history");
+    let hidden = cluster.dir().join("history");
+    fs::rename(&history, &hidden).unwrap();
+    await_rehearsal(&cluster, "", 1, "00000002.history is missing").await;
+    fs::rename(&hidden, &history).unwrap();
+
+    let mut file: Value = serde_json::from_slice(&fs::read(node.file()).unwrap()).unwrap();
+    file["postgresql"]["parameters"]["logging_collector"] = json!("on");
+    file["postgresql"]["parameters"]["log_directory"] = json!(node.dir.join("data.removed-1/roots/log"));
+    fs::write(node.file(), file.to_string()).unwrap();
+    await_rehearsal(&cluster, "", 1, "of its node file has changed").await;
+    node.command(&format!("reload {} --force", node.name)).await;
+    await_rehearsal(&cluster, "", 2, "log_directory: PostgreSQL's user cannot").await;
+
+    let slot = "SELECT pg_create_physical_replication_slot('spare')";
+    cluster.sql(slot).await;
+    fs::write(
+        cluster.nodes[new].data_dir().join("pg_replslot/spare/state"),
+        [1; 200],
+    )
+    .unwrap();
+    await_rehearsal(&cluster, "", 2, "spare/state is damaged").await;
 }
 
 /// Reboots each member, fails over, rejoins, and makes each member primary. Panics on an outage, a lost service or a clone.

@@ -35,8 +35,10 @@ pub(super) fn acknowledging(sync: &SyncStatus, style: Style) -> String {
 
 /// Which members an election must reach: one line per quorum.
 pub(super) fn electing(sync: &SyncStatus, holder: &str, style: Style) -> Vec<String> {
+    let is_demanding = sync.quorums.iter().any(|quorum| quorum.need > 0);
     sync.quorums
         .iter()
+        .filter(|quorum| quorum.need > 0 || !is_demanding)
         .map(|quorum| one(quorum, holder, style))
         .collect()
 }

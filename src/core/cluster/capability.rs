@@ -123,4 +123,7 @@ pub struct ScrubStatus {
     /// Damage that was observed twice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
+    /// The error with which its server has repeatedly failed to make a base backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_error: Option<String>,
 }

@@ -156,6 +156,9 @@ pub struct Measurements {
     /// Why its daemon would not start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub daemon_error: Option<String>,
+    /// Whether a reload would change the section `postgresql`, with which the other rehearsals are made.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_file_changed: bool,
     /// When these results were obtained.
     pub rehearsed: RehearsalTimes,
     /// `None` without data.

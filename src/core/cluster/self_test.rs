@@ -170,14 +170,18 @@ impl Report {
         })
     }
 
-    /// Whether a standby should get no new readers, because they would wait or read ever older rows.
+    /// Whether a standby should get no new readers, because they would wait, read ever older rows, or meet damaged data.
     pub fn sheds_readers(&self, members: &[super::AgedReport]) -> bool {
         let recent = members
             .iter()
             .filter(|aged| aged.age_ms < super::Facts::SILENT_MS);
+        let is_intact = |aged: &super::AgedReport| {
+            aged.report.postgres.is_some() && !aged.report.monitoring.has_damaged_data()
+        };
+        let is_damaged = self.monitoring.has_damaged_data() && recent.clone().any(is_intact);
         self.postgres
             .as_ref()
-            .is_some_and(|postgres| postgres.is_isolated)
+            .is_some_and(|postgres| postgres.is_isolated || (postgres.is_standby() && is_damaged))
             || self
                 .gives_way(
                     &[Test::DataDisk, Test::Login],

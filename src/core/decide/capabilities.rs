@@ -211,7 +211,10 @@ impl<'a> Capabilities<'a> {
         let own = times(report);
         let of_own = |all: &[Option<Moment>]| Vec::from_iter(all.iter().map(|at| (report, *at)));
         match capability {
-            Capability::Vote => of_own(&[report.passes(Test::RaftDisk).then_some(report.sent_at)]),
+            Capability::Vote => {
+                let is_prompt = report.problems().all(|it| it.test != Test::RaftDisk);
+                of_own(&[is_prompt.then_some(report.sent_at)])
+            }
             Capability::StartDaemon => of_own(&[own.daemon]),
             Capability::StartServer => of_own(&[own.server, own.files]),
             Capability::Archive => of_own(&[own.files]),
@@ -351,6 +354,12 @@ fn starts(own: &Measurements) -> Vec<Defect> {
         let text = format!("its daemon could not be started again: {why}");
         found.push(failed(Capability::StartDaemon, text));
     }
+    if own.is_file_changed {
+        let text = "the section postgresql of its node file has changed, so a restart would apply settings that were not tested";
+        let code = Some(Code::ConfigurationMismatch);
+        let defect = Defect::new(Capability::StartDaemon, Effect::Report, code, text.to_owned());
+        found.push(defect.with_hint("run `matriarch reload`, or undo the change"));
+    }
     let server = own.server.as_ref();
     let text = |why: &str| format!("its PostgreSQL could not be started again: {why}");
     // The trial start finds the first of these too, and describes it less clearly.
@@ -383,10 +392,9 @@ fn data(own: &Measurements, is_primary: bool) -> Vec<Defect> {
         found.push(damaged(Capability::Serve, Effect::Avoid, Some(Code::DataDamaged)).with_hint(hint));
         found.push(damaged(Capability::BeSource, Effect::RankLast, None));
     }
-    let Some(installation) = &own.installation else {
-        return found;
-    };
-    if let Some(why) = &installation.copy_error {
+    let installation = own.installation.as_ref();
+    let of_files = installation.and_then(|it| it.copy_error.as_ref());
+    if let Some(why) = of_files.or(own.scrub.as_ref().and_then(|it| it.copy_error.as_ref())) {
         let text = format!("no member could be cloned or rewound from it: {why}");
         let defect = Defect::new(
             Capability::BeSource,
@@ -394,13 +402,11 @@ fn data(own: &Measurements, is_primary: bool) -> Vec<Defect> {
             Some(Code::CannotReplicate),
             text,
         );
-        found.push(
-            defect
-                .minor()
-                .with_hint("move that file out of the data directory, or correct its owner and mode"),
-        );
+        found.push(defect.minor().with_hint(
+            "restore that file, correct its owner and mode, or move it out of the data directory; then run `matriarch rehearse --scrub`",
+        ));
     }
-    if let Some(why) = &installation.promotion_error {
+    if let Some(why) = installation.and_then(|it| it.promotion_error.as_ref()) {
         let text = format!("it would not be able to serve as primary, because {why}");
         found.push(Defect::new(
             Capability::Serve,

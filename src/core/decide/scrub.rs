@@ -18,10 +18,12 @@ const MAX_NAMED: usize = 5;
 pub enum ScrubOutcome {
     /// All pages were read, and match their checksums.
     Intact,
-    /// These files have pages that do not match, or cannot be read.
+    /// These files have invalid pages, are missing, or cannot be read.
     Failed(BTreeSet<String>),
     /// It shows nothing about the data, for this reason.
     Interrupted(String),
+    /// The same, because the server has failed to make a base backup. A clone would fail too.
+    Refused(String),
 }
 
 /// What a member remembers about one copy of the data, across restarts.
@@ -40,6 +42,10 @@ pub struct ScrubRecord {
     suspect: Option<BTreeSet<String>>,
     /// Damage that was observed twice.
     pub damage: Option<String>,
+    /// The damage is of a kind that no later scrub would find again.
+    is_lasting: bool,
+    /// How many scrubs in a row the server has refused.
+    refusals: u8,
     /// The last value of the server's `checksum_failures`.
     failures: u64,
 }
@@ -64,6 +70,25 @@ impl ScrubRecord {
         self.suspect.is_some()
     }
 
+    /// Whether the last scrub has failed in a way that a second one must confirm.
+    pub fn is_unconfirmed(&self) -> bool {
+        (self.is_suspect() && self.interrupted.is_none()) || self.refusals == 1
+    }
+
+    /// Why no member could be cloned from this copy.
+    pub fn copy_error(&self) -> Option<String> {
+        let (_, why) = self.interrupted.as_ref()?;
+        (self.refusals > 1).then(|| why.clone())
+    }
+
+    /// Applies the loss of a file of the commit log. The server creates it again with zeros, so only a new copy ends that damage.
+    pub fn lost(&mut self, file: &str) {
+        self.damage = Some(format!(
+            "{file} was missing or too short, so committed rows may be invisible"
+        ));
+        self.is_lasting = true;
+    }
+
     /// Whether a scrub begins without a request. A time in the future counts like one in the past, so that a wrong clock postpones nothing.
     pub fn is_due(&self, now_ms: u64, interval_ms: u64) -> bool {
         let has_passed = |at_ms: u64, ms| at_ms.abs_diff(now_ms) >= ms;
@@ -72,7 +97,7 @@ impl ScrubRecord {
             .as_ref()
             .is_none_or(|(at_ms, _)| has_passed(*at_ms, RETRY_MS));
         let is_scheduled = interval_ms > 0 && has_passed(self.since_ms, interval_ms);
-        may_retry && (self.is_suspect() || is_scheduled)
+        may_retry && (self.is_suspect() || self.refusals > 0 || is_scheduled)
     }
 
     /// Applies the server's count of pages that have failed their checksum. Without a scrub, only a second rise can confirm the first.
@@ -93,15 +118,22 @@ impl ScrubRecord {
     pub fn scrubbed(&mut self, outcome: ScrubOutcome, now_ms: u64) {
         let files = match outcome {
             ScrubOutcome::Interrupted(why) => {
+                self.refusals = 0;
+                self.interrupted = Some((now_ms, why));
+                return;
+            }
+            ScrubOutcome::Refused(why) => {
+                self.refusals = self.refusals.saturating_add(1);
                 self.interrupted = Some((now_ms, why));
                 return;
             }
             ScrubOutcome::Intact => None,
             ScrubOutcome::Failed(files) => Some(files),
         };
-        self.interrupted = None;
+        (self.interrupted, self.refusals) = (None, 0);
         let before = self.suspect.take();
         match files {
+            _ if self.is_lasting => {}
             None => self.damage = None,
             Some(files)
                 if self.damage.is_some()
@@ -129,7 +161,7 @@ fn describe(files: &BTreeSet<String>) -> String {
     if files.is_empty() {
         "pages do not match their checksums".to_owned()
     } else {
-        format!("pages do not match their checksums, or cannot be read, in {named}{more}")
+        format!("pages are invalid, missing or unreadable in {named}{more}")
     }
 }
 
@@ -139,18 +171,21 @@ mod tests {
 
     const WEEK: u64 = 7 * 86_400_000;
 
-    /// Applies scrubs (`ok`, `cut`, or the name of a damaged file) and counts, and returns the state after each.
+    /// Applies scrubs (`ok`, `cut`, `error`, or the name of a damaged file), counts and `lost`, and returns the state after each.
     fn states(events: &str, can_scrub: bool) -> String {
         let mut record = ScrubRecord::new("a".to_owned(), WEEK, 0);
         let state = |event: &str| {
             match (event, event.parse()) {
                 (_, Ok(count)) => record.counted(count, can_scrub),
                 ("ok", _) => record.scrubbed(ScrubOutcome::Intact, WEEK),
+                ("error", _) => record.scrubbed(ScrubOutcome::Refused("ERROR".to_owned()), WEEK),
+                ("lost", _) => record.lost("pg_xact/0000"),
                 ("cut", _) => record.scrubbed(ScrubOutcome::Interrupted("promoted".to_owned()), WEEK),
                 (file, _) => record.scrubbed(ScrubOutcome::Failed([file.to_owned()].into()), WEEK),
             }
             match (&record.damage, record.is_due(WEEK, WEEK)) {
                 (Some(_), _) => "damaged",
+                _ if record.copy_error().is_some() => "no-source",
                 (None, true) => "due",
                 (None, false) => "-",
             }
@@ -165,6 +200,8 @@ mod tests {
             ("a ok a", "due - due"),
             ("a b b", "due due damaged"),
             ("a cut a", "due - damaged"),
+            ("lost ok", "damaged damaged"),
+            ("error cut error error ok", "- - - no-source -"),
             ("0 1 2 a", "- due due damaged"),
             ("3 ok 3 0 1", "due - - - due"),
         ] {

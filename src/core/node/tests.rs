@@ -583,6 +583,7 @@ fn found(words: &[(String, String)]) -> DataDir {
         Some(("incomplete", why)) => DataDir::Incomplete(why.to_owned()),
         Some(("foreign", why)) => DataDir::NotOurs(why.to_owned()),
         Some(("system", id)) => DataDir::Present(Control {
+            next_xid: 3,
             recovery_timeline: Timeline(0),
             consistent_at: None,
             system_id: number(id),

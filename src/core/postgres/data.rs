@@ -40,6 +40,8 @@ pub struct Control {
     pub checkpoint: Lsn,
     /// The redo location of that checkpoint.
     pub redo: Lsn,
+    /// The next transaction ID at that checkpoint.
+    pub next_xid: u32,
     /// The size of a WAL segment in bytes.
     pub segment: u64,
     /// `wal_log_hints` is on.

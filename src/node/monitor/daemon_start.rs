@@ -4,6 +4,7 @@ use super::{Input, PAUSE_MS, RETRY_MS, THOROUGH_MS};
 use crate::node::periodic::{Change, Check};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Failure, Moment, transient};
+use matriarch_core::config::{self, Config};
 use nix::unistd::{AccessFlags, access};
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
@@ -17,9 +18,24 @@ const DEADLINE: Duration = Duration::from_secs(90);
 /// The exit code of a trial that shows nothing.
 pub const TRIAL_UNKNOWN: u8 = 3;
 
+/// What a trial has found.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Obstacles {
+    /// Why the daemon would not start.
+    pub(super) error: Option<String>,
+    /// See [`Measurements::is_file_changed`](matriarch_core::cluster::Measurements::is_file_changed).
+    pub(super) is_file_changed: bool,
+}
+
+impl Obstacles {
+    fn any(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
 pub(super) struct DaemonStart {
-    /// When the last conclusive trial began, and its error. The start of this daemon counts as the first.
-    found: (Moment, Option<String>),
+    /// When the last conclusive trial began, and its result. The start of this daemon counts as the first.
+    found: (Moment, Obstacles),
     /// Whether the last trial has failed, and not the one before it. An editor may have been saving the file.
     is_unconfirmed: bool,
     /// When the store was last read, and the state of its files before that.
@@ -29,7 +45,7 @@ pub(super) struct DaemonStart {
 impl DaemonStart {
     pub(super) fn new() -> Self {
         Self {
-            found: (clock::now(), None),
+            found: (clock::now(), Obstacles::default()),
             is_unconfirmed: false,
             store: None,
         }
@@ -38,7 +54,7 @@ impl DaemonStart {
 
 impl Check for DaemonStart {
     type Input = Input;
-    type Value = (Moment, Option<String>);
+    type Value = (Moment, Obstacles);
     const SUBJECT: &str = "a start of the daemon";
     const DEADLINE_MS: u64 = 120_000;
 
@@ -55,8 +71,8 @@ impl Check for DaemonStart {
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
-        let (last, error) = &self.found;
-        let interval_ms = if error.is_some() { RETRY_MS } else { THOROUGH_MS };
+        let (last, known) = &self.found;
+        let interval_ms = if known.any() { RETRY_MS } else { THOROUGH_MS };
         let is_due = input.is_due(Some(*last), interval_ms) || self.is_unconfirmed;
         // A trial would compete with the work that follows a promotion.
         if !is_due || (input.is_changing_primary && !input.is_due(Some(*last), 3 * THOROUGH_MS)) {
@@ -72,12 +88,24 @@ impl Check for DaemonStart {
         if error.is_none() && !is_store_known {
             self.store = Some((begun, files));
         }
-        self.is_unconfirmed = error.is_some() && self.found.1.is_none() && !self.is_unconfirmed;
+        let config = input.config.clone();
+        let is_changed = tokio::task::spawn_blocking(move || is_file_changed(&config));
+        let found = Obstacles {
+            error,
+            is_file_changed: is_changed.await.map_err(Failure::transient)?,
+        };
+        self.is_unconfirmed = found.any() && !self.found.1.any() && !self.is_unconfirmed;
         if !self.is_unconfirmed {
-            self.found = (begun, error);
+            self.found = (begun, found);
         }
         Ok(self.found.clone())
     }
+}
+
+/// Blocking. The trial reports an invalid file.
+fn is_file_changed(running: &Config) -> bool {
+    let loaded = config::load(&running.path, &std::env::vars().collect());
+    loaded.is_ok_and(|new| config::reread(running, new.config).config.postgresql != running.postgresql)
 }
 
 /// Why the daemon would not start. The trial is a process of its own, because the storage engine can abort on a damaged store.

@@ -62,7 +62,7 @@ impl Check for InstalledServer {
         let access = blocking(move || data.access_errors()).await?;
         let tried = match access.start {
             Some(why) => Err(Failure::Permanent(why)),
-            None => ops.filter.try_restart(ops.effective(&input.settings)).await?,
+            None => ops.try_restart(&input.settings).await?,
         };
         let has_failed_before = std::mem::replace(&mut self.has_failed, tried.is_err());
         // A package manager may be in the middle of an update.

@@ -174,7 +174,8 @@ impl Monitor {
         let connections = self.logins.value().cloned().flatten();
         let (databases, collations) = self.collations.value().cloned().flatten().unzip();
         let (server, installation) = self.installation.value().cloned().flatten().unzip();
-        let (daemon, daemon_error) = self.daemon_start.value().cloned().unzip();
+        let (daemon, obstacles) = self.daemon_start.value().cloned().unzip();
+        let obstacles = obstacles.unwrap_or_default();
         let (pages, scrub) = self.scrubs.value().cloned().flatten().unzip();
         let rehearsed = RehearsalTimes {
             pages: pages.flatten(),
@@ -192,7 +193,8 @@ impl Monitor {
             peer_errors: peer_errors.unwrap_or_default(),
             collations,
             installation,
-            daemon_error: daemon_error.flatten(),
+            daemon_error: obstacles.error,
+            is_file_changed: obstacles.is_file_changed,
             rehearsed,
             scrub,
             hold_error: self.hold_library.value().cloned().flatten(),

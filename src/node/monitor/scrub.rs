@@ -95,6 +95,10 @@ impl Check for Scrubs {
                 record.counted(failures.unwrap_or(0), is_supported);
                 self.has_checksums = failures.is_some();
                 self.counted_at = Some(at);
+                // The trial start reports an unreadable control file.
+                if let Ok(Some(file)) = Box::pin(ops.postgres.lost_commit_log(&ops.session)).await {
+                    record.lost(&file);
+                }
             }
         }
         let obstacle = match self.counted_at {
@@ -109,14 +113,15 @@ impl Check for Scrubs {
             && !input.is_paused
             && !input.is_changing_primary;
         // A failure is confirmed at once, also in a pause.
-        let is_unconfirmed = has_ended && record.is_suspect() && record.interrupted.is_none();
+        let is_unconfirmed = has_ended && record.is_unconfirmed();
         if obstacle.is_none() && (is_requested || is_due || is_unconfirmed) && self.running.is_none() {
             let postgres = ops.postgres.clone();
+            let session = ops.session.clone();
             let own = section.connect.clone();
             let rate = input.settings.scrub_max_rate;
             let is_urgent = is_requested || record.is_suspect();
             tracing::info!("verifying the checksums of all pages");
-            let scrub = async move { Box::pin(postgres.scrub(&own, rate, is_urgent)).await };
+            let scrub = async move { Box::pin(postgres.scrub(&session, &own, rate, is_urgent)).await };
             self.running = Some(tokio::spawn(scrub).into());
             self.began_at = Some(clock::now());
             self.answered = input.requests.scrub;
@@ -126,6 +131,7 @@ impl Check for Scrubs {
             is_running: self.running.is_some(),
             obstacle: obstacle.or_else(|| Some(record.interrupted.clone()?.1)),
             damage: record.damage.clone(),
+            copy_error: record.copy_error(),
         };
         if self.record.replace(record.clone()).as_ref() != Some(&record) {
             let write = move || durable::replace_json(&file, &record);
@@ -170,9 +176,9 @@ fn log(outcome: &ScrubOutcome) {
         ScrubOutcome::Intact => tracing::info!("all pages match their checksums"),
         ScrubOutcome::Failed(files) => {
             let files = Vec::from_iter(files.iter().map(String::as_str)).join(", ");
-            tracing::error!("pages do not match their checksums, or cannot be read: {files}");
+            tracing::error!("pages are invalid, missing or unreadable: {files}");
         }
-        ScrubOutcome::Interrupted(why) => {
+        ScrubOutcome::Interrupted(why) | ScrubOutcome::Refused(why) => {
             tracing::warn!("could not verify the checksums of all pages: {why}")
         }
     }

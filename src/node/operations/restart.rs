@@ -90,7 +90,7 @@ pub(super) async fn restart_standby(
     timeout_s: u64,
     missing: Option<MissingSlots>,
 ) -> Result<OperationResult, Failure> {
-    if let Ok(Err(why)) = ops.filter.try_restart(ops.effective(&wanted.settings)).await {
+    if let Ok(Err(why)) = ops.try_restart(&wanted.settings).await {
         return Err(transient!(
             "PostgreSQL is left running, because it could not be started again: {why}"
         ));

@@ -1,15 +1,26 @@
 //! Whether PostgreSQL's user can still use the files of the data directory. A running server notices that only for the files that it opens,
 //! and a trial start has a directory of its own.
 
+use super::control;
 use crate::conf::start_check::DIRS;
 use crate::{PgData, PostgresError, files};
+use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// The directories that a server needs besides those of a trial start.
-const MORE_DIRS: [&str; 3] = ["pg_wal", "pg_logical/mappings", "pg_logical/snapshots"];
+/// What a server needs besides the directories of a trial start.
+const NEEDED: [&str; 6] = [
+    "PG_VERSION",
+    "global/pg_control",
+    "global/pg_filenode.map",
+    "pg_logical/mappings",
+    "pg_logical/snapshots",
+    "pg_wal",
+];
 /// The files at the top that a start reads.
 const READ: [&str; 4] = [
     "PG_VERSION",
@@ -41,20 +52,24 @@ impl PgData {
     pub fn access_errors(&self) -> Result<AccessErrors, PostgresError> {
         let dir = self.postgres.data_dir();
         let names = files::exact_names(dir)?.unwrap_or_default();
+        // The trial start reports a damaged control file.
+        let control = control::read(self.postgres.binaries(), dir);
+        let timeline = control.map_or(1, |control| control.timeline.0);
         let _as_owner = files::as_owner();
         let mut found = AccessErrors::default();
-        let missing = DIRS
-            .iter()
-            .chain(&MORE_DIRS)
-            .find(|name| !dir.join(name).is_dir());
-        found.start = missing.map(|name| format!("the directory {} is missing", dir.join(name).display()));
+        let mut needed = DIRS.iter().chain(&NEEDED);
+        found.start = needed.find_map(|name| missing(&dir.join(name)));
+        found.start = found.start.or_else(|| damaged_state(dir));
+        if timeline > 1 {
+            found.copy = missing(&dir.join(format!("pg_wal/{timeline:08X}.history")));
+        }
         let mut budget = MAX_ENTRIES.1;
         for name in names {
             let path = dir.join(&name);
             let is = |names: &[&str]| names.iter().any(|it| name == *it);
             let (error, slot) = if is(&FATAL) {
                 (Some(format!("{} exists", path.display())), &mut found.start)
-            } else if is(&DIRS) || is(&MORE_DIRS) || is(&WRITTEN) {
+            } else if is(&DIRS) || name == "pg_wal" || is(&WRITTEN) {
                 (examine(&path, AccessFlags::W_OK, &mut budget), &mut found.start)
             } else if is(&READ) {
                 (
@@ -68,6 +83,64 @@ impl PgData {
         }
         Ok(found)
     }
+}
+
+fn missing(path: &Path) -> Option<String> {
+    matches!(path.try_exists(), Ok(false)).then(|| format!("{} is missing", path.display()))
+}
+
+/// The first of the files with a checksum that only a start reads, if it does not match. The server replaces them atomically.
+fn damaged_state(dir: &Path) -> Option<String> {
+    let matches = |bytes: &[u8], sum: &[u8; 4]| crc32c::crc32c(bytes) == u32::from_ne_bytes(*sum);
+    let origins = dir.join("pg_logical/replorigin_checkpoint");
+    let is_whole = |bytes: &[u8]| {
+        bytes
+            .split_last_chunk()
+            .is_some_and(|(rest, sum)| matches(rest, sum))
+    };
+    if fs::read(&origins).is_ok_and(|bytes| !is_whole(&bytes)) {
+        return Some(format!("{} is damaged", origins.display()));
+    }
+    let slots = dir.join("pg_replslot").read_dir().ok()?.flatten();
+    // A slot that is being created or dropped has an extension.
+    let mut slots = slots
+        .map(|entry| entry.path())
+        .filter(|slot| slot.extension().is_none());
+    slots.find_map(|slot| {
+        let state = slot.join("state");
+        let is_damaged = match fs::read(&state) {
+            Ok(bytes) => {
+                let parts = bytes.get(4..).and_then(<[u8]>::split_first_chunk);
+                parts.is_none_or(|(sum, rest)| !matches(rest, sum))
+            }
+            Err(why) => why.kind() == ErrorKind::NotFound && slot.is_dir(),
+        };
+        is_damaged.then(|| format!("{} is damaged", state.display()))
+    })
+}
+
+/// Replaces the files that PostgreSQL's user can only read with copies that it can write: pg_rewind would fail when it overwrites them.
+pub(super) fn make_writable(dir: &Path) -> io::Result<()> {
+    for entry in dir.read_dir()? {
+        let path = entry?.path();
+        let meta = path.symlink_metadata()?;
+        let is_own = DIRS.iter().chain(&NEEDED).any(|name| path.ends_with(name));
+        if meta.is_dir() && !is_own {
+            make_writable(&path)?;
+        } else if meta.is_file() && may(&path, AccessFlags::W_OK) == Err(Errno::EACCES) {
+            let copy = files::with_suffix(&path, ".matriarch-tmp");
+            fs::copy(&path, &copy)?;
+            fs::set_permissions(&copy, Permissions::from_mode(meta.mode() & 0o100 | 0o600))?;
+            File::open(&copy)?.sync_all()?;
+            fs::rename(&copy, &path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Tests the access of the user as whom this thread opens files.
+pub(crate) fn may(path: &Path, access: AccessFlags) -> nix::Result<()> {
+    faccessat(AT_FDCWD, path, access, AtFlags::AT_EACCESS)
 }
 
 /// The first file at or below `path` that cannot be read, or lacks the further access. One that has just been removed is none.
@@ -84,12 +157,7 @@ fn examine(path: &Path, more: AccessFlags, budget: &mut usize) -> Option<String>
         } else {
             AccessFlags::X_OK
         };
-        faccessat(
-            AT_FDCWD,
-            path,
-            AccessFlags::R_OK | more | search,
-            AtFlags::AT_EACCESS,
-        )?;
+        may(path, AccessFlags::R_OK | more | search)?;
         if meta.is_file() {
             return Ok(None);
         }

@@ -46,6 +46,7 @@ fn parse(text: &str) -> Result<Control, PostgresError> {
     let state: String = field(&fields, "Database cluster state")?;
     let is_past_backup = field::<Lsn>(&fields, "Backup start location")? == Lsn(0);
     let recovery_point = field(&fields, "Minimum recovery ending location")?;
+    let next_xid: String = field(&fields, "Latest checkpoint's NextXID")?;
     Ok(Control {
         consistent_at: (state == "in archive recovery" && is_past_backup).then_some(recovery_point),
         standby: matches!(state.as_str(), "shut down in recovery" | "in archive recovery"),
@@ -56,6 +57,15 @@ fn parse(text: &str) -> Result<Control, PostgresError> {
         lineage: None,
         checkpoint: field(&fields, "Latest checkpoint location")?,
         redo: field(&fields, "Latest checkpoint's REDO location")?,
+        next_xid: next_xid
+            .split_once(':')
+            .and_then(|(_, xid)| xid.parse().ok())
+            .ok_or_else(|| {
+                Program::failed(
+                    "pg_controldata",
+                    format!("invalid transaction ID '{next_xid}' in its output"),
+                )
+            })?,
         segment: field(&fields, "Bytes per WAL segment")?,
         wal_log_hints: field::<String>(&fields, "wal_log_hints setting")? == "on",
         checksums: field::<u32>(&fields, "Data page checksum version")? != 0,

@@ -23,6 +23,7 @@ impl OldData {
             make_links_absolute(old)?;
             let last = self
                 .last_number(Purpose::Moved)?
+                .max(self.last_number(Purpose::Removing)?)
                 .max(external_dirs.last_number(old)?);
             Ok::<_, PostgresError>(dirs.place(Purpose::Moved(last + 1)))
         };
@@ -42,7 +43,8 @@ impl OldData {
 
     /// Removes all directories that were moved aside; call it when a complete copy is on disk.
     pub fn discard_all(&self) -> Result<(), PostgresError> {
-        self.finish_removals()?;
+        // Its error is repeated below.
+        let _ = self.finish_removals();
         for (number, moved) in self.numbered(Purpose::Moved)? {
             crate::server::shared_memory::free(moved.path());
             files::rename(moved.path(), self.dirs().place(Purpose::Removing(number)).path())?;
@@ -76,13 +78,13 @@ impl OldData {
         Ok(())
     }
 
-    /// Continues interrupted removals.
+    /// Continues interrupted removals. One that fails does not prevent the others.
     pub fn finish_removals(&self) -> Result<(), PostgresError> {
+        let mut result = Ok(());
         for (_, doomed) in self.numbered(Purpose::Removing)? {
-            doomed.remove()?;
-            files::sync_parent(doomed.path())?;
+            result = result.and(doomed.remove().and_then(|()| files::sync_parent(doomed.path())));
         }
-        Ok(())
+        result
     }
 
     /// Moves a database cluster whose creation failed to `<data_dir>.failed`, replacing an older one there.

@@ -1,5 +1,6 @@
 //! Rewinds diverged data to its last common point with another server's, using pg_rewind.
 
+use super::access::make_writable;
 use super::contents::set_standby_signal;
 use super::own_logs::OwnLogs;
 use super::side_dirs::Purpose;
@@ -49,6 +50,14 @@ impl Postgres {
         let logs = self
             .blocking(|postgres| OwnLogs::read(postgres.setup().real_data_dir()))
             .await;
+        let prepare = |postgres: &Self| {
+            let dir = postgres.setup().real_data_dir();
+            let _as_owner = files::as_owner();
+            make_writable(&dir).map_err(PostgresError::file("replace the read-only files in", &dir))
+        };
+        if let Err(why) = self.blocking(prepare).await {
+            tracing::warn!("{why}");
+        }
         rewind.run().await?;
         if let Err(why) = self.blocking(|postgres| logs?.put_back(postgres.owner())).await {
             tracing::warn!("could not keep the server's own log files: {why}");

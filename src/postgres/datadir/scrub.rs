@@ -21,7 +21,7 @@ const MAX_FILES: usize = 100;
 impl Postgres {
     /// Verifies the pages of this node's server, which is at `own`. `rate` is in bytes per second. Unless it `is_urgent`, it waits for a
     /// spread checkpoint.
-    pub async fn scrub(&self, own: &Endpoint, rate: u64, is_urgent: bool) -> ScrubOutcome {
+    pub async fn scrub(&self, session: &Session, own: &Endpoint, rate: u64, is_urgent: bool) -> ScrubOutcome {
         let program = Program::long("pg_basebackup")
             .waiting_up_to(SPREAD_CHECKPOINT)
             .env("PGOPTIONS", Rights::Ordinary.options(None));
@@ -48,10 +48,16 @@ impl Postgres {
             }
         };
         match self.binaries().watch(program, |_| (), read).await {
-            Ok(outcome) if outcome.success => ScrubOutcome::Intact,
+            Ok(outcome) if outcome.success => match Box::pin(self.overlooked_damage(session, rate)).await {
+                Ok(files) if files.is_empty() => ScrubOutcome::Intact,
+                Ok(files) => ScrubOutcome::Failed(files.into_iter().take(MAX_FILES).collect()),
+                Err(why) => ScrubOutcome::Interrupted(why.to_string()),
+            },
             Ok(outcome) if outcome.last_lines.contains("checksum error occurred") || !named.is_empty() => {
                 ScrubOutcome::Failed(named)
             }
+            // A failed login or a shutdown is `FATAL`.
+            Ok(outcome) if outcome.last_lines.contains("ERROR:") => ScrubOutcome::Refused(outcome.last_lines),
             Ok(outcome) => ScrubOutcome::Interrupted(outcome.last_lines),
             Err(why) => ScrubOutcome::Interrupted(why.to_string()),
         }
@@ -86,5 +92,6 @@ fn data_file(line: &str) -> Option<&str> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || "_./".contains(letter);
     let name = rest.split(|letter| !is_part(letter)).next()?;
     let dirs = ["base/", "global/", "pg_"];
-    dirs.iter().any(|dir| name.starts_with(dir)).then_some(name)
+    // The files at the top are configuration.
+    (name.contains('/') && dirs.iter().any(|dir| name.starts_with(dir))).then_some(name)
 }

@@ -1,6 +1,10 @@
 //! Creates the directories that a server needs at its start and that a reboot may have removed, such as those in /run.
 
+use crate::conf::syntax;
+use crate::datadir::access::may;
 use crate::{PostgresError, Postmaster, files};
+use matriarch_core::config::boolean;
+use nix::unistd::AccessFlags;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -9,10 +13,11 @@ const SOCKETS: &str = "unix_socket_directories";
 const SOCKETS_MODE: u32 = 0o2775;
 /// The socket directories of distribution packages.
 const USUAL: [&str; 2] = ["/run/postgresql", "/var/run/postgresql"];
+const LOGS: &str = "log_directory";
 const PID_FILE: &str = "external_pid_file";
 
 /// The parameters that name such directories or a file in one.
-pub const RUN_DIRS: [&str; 4] = [SOCKETS, PID_FILE, "stats_temp_directory", "log_directory"];
+pub const RUN_DIRS: [&str; 4] = [SOCKETS, PID_FILE, "stats_temp_directory", LOGS];
 
 impl Postmaster {
     /// Creates the missing directories that `parameters` name; relative paths are left to the server. Where the owner lacks
@@ -33,10 +38,7 @@ impl Postmaster {
                 if dir.exists() {
                     continue;
                 }
-                let named = own.get(name).map_or("", String::as_str);
-                let is_own = USUAL.iter().any(|usual| dir.starts_with(usual))
-                    || wanted(name, named).iter().any(|(known, _)| *known == dir);
-                let made = if is_own {
+                let made = if is_own(name, &dir, own) {
                     files::make_dir(&dir, mode, self.postgres.owner())
                 } else {
                     files::make_dir_as_owner(&dir, mode)
@@ -55,6 +57,51 @@ impl Postmaster {
         }
         Ok(())
     }
+
+    /// Checks that a start would find or create the directories of the sockets and of the log, and could write there. A trial start
+    /// uses neither. Blocking.
+    ///
+    /// # Errors
+    /// `Misconfigured` if it would not.
+    pub fn check_run_dirs(
+        &self,
+        parameters: &BTreeMap<String, String>,
+        own: &BTreeMap<String, String>,
+    ) -> Result<(), PostgresError> {
+        let included = self.postgres.conf().operators_conf()?;
+        let included = included.map(|file| syntax::settings(&file, 0)).transpose()?;
+        let value = |name: &str| {
+            let last = || included.iter().flatten().rfind(|it| it.name == name);
+            parameters.get(name).cloned().or_else(|| Some(last()?.value()))
+        };
+        let sockets = wanted(SOCKETS, &value(SOCKETS).unwrap_or_default());
+        let mut dirs = Vec::from_iter(sockets.into_iter().map(|(dir, _)| (SOCKETS, dir)));
+        if value("logging_collector").and_then(|it| boolean(&it)) == Some(true) {
+            let dir = value(LOGS).unwrap_or_else(|| "log".to_owned());
+            dirs.push((LOGS, self.postgres.data_dir().join(dir)));
+        }
+        let is_root = self.postgres.owner().is_some();
+        let _as_owner = files::as_owner();
+        for (name, dir) in dirs {
+            let nearest = dir.ancestors().find(|it| it.exists()).unwrap_or(&dir);
+            let is_made_by_root = nearest != dir && is_root && is_own(name, &dir, own);
+            if !is_made_by_root && let Err(why) = may(nearest, AccessFlags::W_OK | AccessFlags::X_OK) {
+                return Err(PostgresError::Misconfigured(format!(
+                    "{name}: PostgreSQL's user cannot create or write in {}: {}",
+                    dir.display(),
+                    why.desc()
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether root may create this directory of a parameter.
+fn is_own(name: &str, dir: &Path, own: &BTreeMap<String, String>) -> bool {
+    let named = own.get(name).map_or("", String::as_str);
+    USUAL.iter().any(|usual| dir.starts_with(usual))
+        || wanted(name, named).iter().any(|(known, _)| known == dir)
 }
 
 /// The absolute directories that a parameter's value names, each with the mode to create it with.

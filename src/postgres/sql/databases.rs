@@ -11,6 +11,7 @@ use crate::{PostgresError, Session};
 use matriarch_core::cluster::Collations;
 use matriarch_core::text::{one_line, shortened};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::fmt;
 
@@ -71,6 +72,11 @@ FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
   concat(CASE WHEN name NOT LIKE '/%' THEN (SELECT setting || '/' FROM pg_config c WHERE c.name = 'PKGLIBDIR') END, name) AS path
 WHERE current_setting('dynamic_library_path') ~ '^([^:]*/matriarch_hold[.]d:)?[$]libdir$'
   AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
+
+/// For the next relations after the OID `{after}`: the last OID, and the files that do not exist.
+const MISSING_FILES: &str = "
+SELECT json_build_array(max(oid::int8), coalesce(json_agg(path) FILTER (WHERE path IS NOT NULL AND pg_stat_file(path, true) IS NULL), '[]'))
+FROM (SELECT oid, pg_relation_filepath(oid) AS path FROM pg_class WHERE oid > '{after}' AND relpersistence = 'p' ORDER BY oid LIMIT 1000) AS part";
 
 /// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
 const DEFECTS: [&str; 3] = ["22", "58", "XX"];
@@ -169,12 +175,7 @@ impl Session {
         Ok(values::texts(what, &rows)?.pop())
     }
 
-    async fn inspect(
-        &self,
-        database: &OpenDatabase,
-        major: u32,
-        found: &mut Collations,
-    ) -> Result<(), PostgresError> {
+    async fn open(&self, database: &OpenDatabase) -> Result<Connection, PostgresError> {
         let log_in = async {
             let connected = self.connections.log_in_to(&database.name, Encoding::Bytes).await;
             connected.map_err(|(at, failure)| {
@@ -185,7 +186,43 @@ impl Session {
                 }
             })
         };
-        let live = with_timeout("the login", TIMEOUT, log_in).await?;
+        with_timeout("the login", TIMEOUT, log_in).await
+    }
+
+    /// Some of the files of logged relations that do not exist, relative to the data directory.
+    pub(crate) async fn missing_relation_files(&self) -> Result<BTreeSet<String>, PostgresError> {
+        for database in self.all_databases().await? {
+            let Some(version) = self.version_of(&database).await? else {
+                continue;
+            };
+            match Box::pin(self.missing_files_of(&database)).await {
+                Ok(missing) if missing.is_empty() => {}
+                _ if self.version_of(&database).await? != Some(version) => {}
+                found => return found,
+            }
+        }
+        Ok(BTreeSet::new())
+    }
+
+    async fn missing_files_of(&self, database: &OpenDatabase) -> Result<BTreeSet<String>, PostgresError> {
+        let live = self.open(database).await?;
+        let (mut last, mut missing) = (Some(0_u32), BTreeSet::new());
+        while let Some(after) = last
+            && missing.is_empty()
+        {
+            let sql = as_bytes(&MISSING_FILES.replace("{after}", &after.to_string()));
+            (last, missing) = read(&live, "list the files of its relations", &sql).await?;
+        }
+        Ok(missing)
+    }
+
+    async fn inspect(
+        &self,
+        database: &OpenDatabase,
+        major: u32,
+        found: &mut Collations,
+    ) -> Result<(), PostgresError> {
+        let live = self.open(database).await?;
         let actual = if major >= 15 {
             "pg_database_collation_actual_version(d.oid)"
         } else {
