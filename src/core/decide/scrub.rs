@@ -42,6 +42,8 @@ pub struct ScrubRecord {
     suspect: Option<BTreeSet<String>>,
     /// Damage that was observed twice.
     pub damage: Option<String>,
+    /// The oldest transaction from which on the commit log is required.
+    pub oldest_xid: Option<u32>,
     /// The damage is of a kind that no later scrub would find again.
     is_lasting: bool,
     /// How many scrubs in a row the server has refused.

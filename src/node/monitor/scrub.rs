@@ -96,8 +96,12 @@ impl Check for Scrubs {
                 self.has_checksums = failures.is_some();
                 self.counted_at = Some(at);
                 // The trial start reports an unreadable control file.
-                if let Ok(Some(file)) = Box::pin(ops.postgres.lost_commit_log(&ops.session)).await {
-                    record.lost(&file);
+                let checked = ops.postgres.check_commit_log(&ops.session, record.oldest_xid);
+                if let Ok((oldest, lost)) = Box::pin(checked).await {
+                    record.oldest_xid = Some(oldest);
+                    if let Some(file) = lost {
+                        record.lost(&file);
+                    }
                 }
             }
         }

@@ -47,42 +47,71 @@ impl Postgres {
             .collect())
     }
 
-    /// A file of `pg_xact` that is missing or too short. A standby would read zeros instead, and hide committed rows.
-    pub async fn lost_commit_log(&self, session: &Session) -> Result<Option<String>, PostgresError> {
+    /// Looks for a file of `pg_xact` that is missing or too short: a standby would read zeros instead, and hide committed rows. Returns the
+    /// oldest transaction from which on the files are required, and such a file.
+    ///
+    /// `known` is the last result. Files before it, or before the oldest that exists at the first check, may never have existed, as after
+    /// pg_resetwal.
+    pub async fn check_commit_log(
+        &self,
+        session: &Session,
+        known: Option<u32>,
+    ) -> Result<(u32, Option<String>), PostgresError> {
+        let first = self.find_lost_commit_log(session, known).await?;
+        if first.1.is_none() {
+            return Ok(first);
+        }
+        // A vacuum may have removed the oldest file after the query.
+        self.find_lost_commit_log(session, known).await
+    }
+
+    async fn find_lost_commit_log(
+        &self,
+        session: &Session,
+        known: Option<u32>,
+    ) -> Result<(u32, Option<String>), PostgresError> {
         let sql = format!(
             "SELECT json_build_array(current_setting('block_size')::int, ({OLDEST_XID})::text::int8)"
         );
-        let mut lost = None;
-        // A vacuum may remove the oldest file between the query and the test.
-        for _ in 0..2 {
-            let (block, oldest): (u32, u32) = session.measure("read its oldest transaction", &sql).await?;
-            let next = self.control().await?.next_xid;
-            let find = move |postgres: &Self| {
-                let is_short = |(name, bytes): &(String, u64)| match postgres.data_dir().join(name).metadata()
-                {
-                    Ok(meta) => meta.len() < *bytes,
-                    Err(why) => why.kind() == ErrorKind::NotFound,
-                };
-                Ok::<_, PostgresError>(commit_log_files(oldest, next, block).find(is_short))
+        let (block, needed): (u32, u32) = session.measure("read its oldest transaction", &sql).await?;
+        let next = self.control().await?.next_xid;
+        let find = move |postgres: &Self| {
+            let is_short = |file: &CommitLogFile| match postgres.data_dir().join(&file.name).metadata() {
+                Ok(meta) => meta.len() < file.bytes,
+                Err(why) => why.kind() == ErrorKind::NotFound,
             };
-            lost = self.blocking(find).await?;
-            if lost.is_none() {
-                break;
-            }
-        }
-        Ok(lost.map(|(name, _)| name))
+            let present = || commit_log_files(needed, next, block).find(|file| !is_short(file));
+            let from = known.or_else(|| Some(present()?.first_xid));
+            let oldest = from.filter(|xid| precedes(needed, *xid)).unwrap_or(needed);
+            let lost = commit_log_files(oldest, next, block).find(is_short);
+            Ok::<_, PostgresError>((oldest, lost.map(|file| file.name)))
+        };
+        self.blocking(find).await
     }
 }
 
-/// The files that a checkpoint has written for the transactions from `oldest` to before `next`, each with its least size.
-fn commit_log_files(oldest: u32, next: u32, block: u32) -> impl Iterator<Item = (String, u64)> {
+struct CommitLogFile {
+    /// Relative to the data directory.
+    name: String,
+    first_xid: u32,
+    /// Its least size.
+    bytes: u64,
+}
+
+/// Transaction IDs wrap around.
+fn precedes(one: u32, other: u32) -> bool {
+    one.wrapping_sub(other).cast_signed() < 0
+}
+
+/// The files that a checkpoint has written for the transactions from `oldest` to before `next`.
+fn commit_log_files(oldest: u32, next: u32, block: u32) -> impl Iterator<Item = CommitLogFile> {
     const FIRST_XID: u32 = 3;
     const PAGES: u32 = 32;
     let last = if next > FIRST_XID { next - 1 } else { u32::MAX };
     let per_page = 4 * block;
     let per_file = PAGES * per_page;
     let span = last.wrapping_sub(oldest - oldest % per_file);
-    let count = if last.wrapping_sub(oldest).cast_signed() < 0 {
+    let count = if precedes(last, oldest) {
         0
     } else {
         span / per_file + 1
@@ -94,7 +123,11 @@ fn commit_log_files(oldest: u32, next: u32, block: u32) -> impl Iterator<Item = 
         } else {
             last % per_file / per_page + 1
         };
-        (format!("pg_xact/{number:04X}"), u64::from(pages * block))
+        CommitLogFile {
+            name: format!("pg_xact/{number:04X}"),
+            first_xid: number * per_file,
+            bytes: u64::from(pages * block),
+        }
     })
 }
 
@@ -179,8 +212,7 @@ mod tests {
             (u32::MAX - 5, 4, "0FFF:32 0000:1"),
         ] {
             let files = commit_log_files(oldest, next, 8_192);
-            let files =
-                files.map(|(name, bytes)| format!("{}:{}", name.replace("pg_xact/", ""), bytes / 8_192));
+            let files = files.map(|it| format!("{}:{}", it.name.replace("pg_xact/", ""), it.bytes / 8_192));
             assert_eq!(Vec::from_iter(files).join(" "), expected, "{oldest} to {next}");
         }
     }
