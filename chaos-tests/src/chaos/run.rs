@@ -223,7 +223,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let missed = injector.missed;
     let undo_messages = injector.undo_messages;
     let stopped = match workload {
-        Some(workload) => Some(workload.stop().await),
+        Some(workload) => Some(workload.stop(&faults).await),
         None => None,
     };
     match check_final_state(testbed, &history, &faults, plan).await {

@@ -13,6 +13,7 @@ use matriarch_base::clock::boot_ns;
 use matriarch_core::config::VipRole;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -174,6 +175,8 @@ pub struct Application {
     kinds: [Kind; CLIENTS.len()],
     clients: JoinSet<()>,
     started: u64,
+    /// When no node was connected to the clients' network.
+    outages: Vec<Range<u64>>,
 }
 
 impl Application {
@@ -191,7 +194,13 @@ impl Application {
             kinds,
             clients,
             started: boot_ns(),
+            outages: Vec::new(),
         }
+    }
+
+    /// Records a time in which no node was connected to the clients' network.
+    pub fn note_outage(&mut self, outage: Range<u64>) {
+        self.outages.push(outage);
     }
 
     /// Waits up to `timeout` until every client has committed a new row. Returns a message for each one that has not.
@@ -247,7 +256,17 @@ impl Application {
                 .map(|[one, next]| next.acknowledged.saturating_sub(one.acknowledged));
             let served_ns: u64 = served.filter(|ns| seconds(*ns) < 1.0).sum();
             let kind = self.kinds[writer];
-            if served_ns > LEFT_BEHIND_NS && !matches!(kind.route, Route::AnyProxy | Route::AnyPgbouncer) {
+            // TCP doubles its timeout, so a connection that survives an outage of the network resumes up to that long after it.
+            let has_survived = journal
+                .acknowledged
+                .iter()
+                .any(|row| (row.writer, row.sent) == (writer, sent));
+            let outage = self
+                .outages
+                .iter()
+                .find(|it| has_survived && it.start < returned && sent < it.end);
+            let limit_ns = outage.map_or(0, |it| it.end - it.start).max(LEFT_BEHIND_NS);
+            if served_ns > limit_ns && !matches!(kind.route, Route::AnyProxy | Route::AnyPgbouncer) {
                 outcome.left_behind.push(format!(
                     "{} waited for the statement sent at {:.1} s, while a later connection committed for {:.1} s",
                     kind.describe(),

@@ -4,6 +4,7 @@ use super::application::{self, Application, Row};
 use super::audit::{self, Acknowledged, Finding};
 use super::operator::{Action, Executed, Operator};
 use super::{Error, Production};
+use crate::chaos::fault::Fault;
 use crate::chaos::history::History;
 use crate::chaos::run::Plan;
 use crate::chaos::verdict::{Mode, UndoneFault, Verdict};
@@ -69,8 +70,14 @@ impl Workload {
         }
     }
 
-    /// Stops the application.
-    pub async fn stop(self) -> Finished {
+    /// Stops the application, after these faults.
+    pub async fn stop(mut self, faults: &[UndoneFault]) -> Finished {
+        for outage in faults
+            .iter()
+            .filter(|it| it.injected.fault == Fault::AllClientLinks)
+        {
+            self.application.note_outage(outage.injected.since..outage.over);
+        }
         Finished {
             unserved: self.application.await_service(WAIT_LIMIT).await,
             application: self.application.stop(WAIT_LIMIT).await,
