@@ -7,15 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// The table whose pages may be damaged.
 pub const TABLE: &str = "payload";
-/// Directories whose files are data or history, and not configuration.
-const OPAQUE: [&str; 6] = [
-    "pg_xact",
-    "pg_subtrans",
-    "pg_multixact",
-    "pg_replslot",
-    "socket",
-    "reserve.inodes",
-];
+/// Directories whose files no start reads.
+const OPAQUE: [&str; 3] = ["pg_subtrans", "socket", "reserve.inodes"];
 
 /// A seeded source of choices (SplitMix64).
 pub struct Dice(pub u64);
@@ -160,6 +153,7 @@ fn file(victims: &[&Node], dice: &mut Dice) -> (String, bool) {
     let stray = *dice.pick(&[
         "stray",
         "root's stray",
+        "root's directory",
         "backup_label",
         "recovery.conf",
         "recovery.signal",
@@ -178,7 +172,7 @@ fn file(victims: &[&Node], dice: &mut Dice) -> (String, bool) {
     }
 }
 
-/// The files and directories below `dir`, in a fixed order. The data directory and the Raft directory are not victims as a whole.
+/// The files and directories below `dir`, in a fixed order. The directories of the data, the WAL and Raft are not victims as a whole.
 fn list(dir: &Path, all: &mut Vec<PathBuf>) {
     let mut entries = Vec::from_iter(dir.read_dir().unwrap().map(|entry| entry.unwrap().path()));
     entries.sort();
@@ -187,11 +181,12 @@ fn list(dir: &Path, all: &mut Vec<PathBuf>) {
         let is_socket = !path.is_file() && !path.is_dir();
         if is_socket
             || path.extension().is_some_and(|it| it == "log")
-            || ["base", "global", "pg_wal"].contains(&&*name)
+            || ["base", "global"].contains(&&*name)
+            || (dir.ends_with("pg_wal") && !name.ends_with(".history"))
         {
             continue;
         }
-        if !["data", "raft"].contains(&&*name) {
+        if !["data", "raft", "pg_wal"].contains(&&*name) {
             all.push(path.clone());
         }
         if path.is_dir() && !OPAQUE.contains(&&*name) {
@@ -226,6 +221,10 @@ fn change(path: &Path, action: &str, noise: &[u8], stray: &str) -> std::io::Resu
         ("chown", _) => std::os::unix::fs::chown(path, Some(0), Some(0)),
         ("chmod 0", _) => fs::set_permissions(path, fs::Permissions::from_mode(0o0)),
         ("chmod a+rwx", _) => fs::set_permissions(path, fs::Permissions::from_mode(0o777)),
+        _ if stray.ends_with("directory") => {
+            fs::create_dir(path.with_file_name(stray))?;
+            fs::write(path.with_file_name(stray).join("file"), noise)
+        }
         _ if stray.starts_with("root") => {
             fs::write(path.with_file_name(stray), noise)?;
             fs::set_permissions(path.with_file_name(stray), fs::Permissions::from_mode(0o600))

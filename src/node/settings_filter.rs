@@ -1,7 +1,7 @@
 //! Keeps settings from PostgreSQL that would prevent its start, or lock out the daemon or replication.
 //!
 //! ```text
-//!  settings -> effective -> checked by the server's own program -> tried in a start without data -> written
+//!  settings -> effective -> checked by the server's own program -> tried in a start without relations -> written
 //!                                    \-> refused: the last working value stays; `list`, `explain` and the log report it
 //! ```
 //!
@@ -217,6 +217,7 @@ impl SettingsFilter {
                 .as_ref()
                 .map(|lines| postgres::expand_members(lines, hosts(), &addresses)),
             ident: effective.pg_ident.clone(),
+            with_state: true,
             ..Trial::default()
         }
     }

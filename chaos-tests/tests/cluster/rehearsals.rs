@@ -29,6 +29,9 @@ async fn start() -> Option<(TestCluster, usize)> {
         file["postgresql"]["parameters"]["shared_preload_libraries"] = json!(copy);
         // A failover that a busy machine causes would be taken for an effect of the damage.
         file["bootstrap"]["dcs"]["ttl"] = json!(6);
+        let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
+        parameters["max_prepared_transactions"] = json!(2);
+        parameters["wal_level"] = json!("logical");
     };
     let mut cluster = generated::cluster(3, "", preload).await;
     // The commands must not depend on files that may be damaged.
@@ -57,6 +60,15 @@ async fn start() -> Option<(TestCluster, usize)> {
         format!("CREATE TABLE {TABLE} AS SELECT n, repeat('x', 100) FROM generate_series(1, {ROWS}) AS n");
     cluster.sql(&table).await;
     cluster.sql(&format!("VACUUM FREEZE {TABLE}")).await;
+    // State that a start must restore: an origin, a multixact and a prepared transaction.
+    cluster
+        .sql("CREATE TABLE locked AS SELECT pg_replication_origin_create('origin')")
+        .await;
+    cluster
+        .sql("SELECT pg_replication_origin_advance('origin', '0/1')")
+        .await;
+    let prepared = "BEGIN; SELECT 1 FROM locked FOR SHARE; SAVEPOINT s; SELECT 1 FROM locked FOR UPDATE; PREPARE TRANSACTION 'open'";
+    cluster.sql(prepared).await;
     cluster.sql("CHECKPOINT").await;
     for standby in cluster.others(primary) {
         cluster.await_streaming(standby, RETURN_S).await;
@@ -306,7 +318,7 @@ async fn damage_that_a_base_backup_overlooks_is_found() {
     fs::remove_file(&table).unwrap();
     await_rehearsal(&cluster, &scrub, 1, &name).await;
     fs::remove_file(node.data_dir().join("pg_xact/0000")).unwrap();
-    await_rehearsal(&cluster, "", 1, "pg_xact/0000 was missing").await;
+    await_rehearsal(&cluster, "", 2, "pg_xact/0000 was missing").await;
     assert_eq!(node.rest.get("/replica").await.unwrap().0, 503);
 }
 
@@ -327,6 +339,7 @@ async fn files_that_only_a_start_or_a_rewind_uses_are_examined() {
     assert_eq!(cloned_at(&cluster.nodes[old]), before);
     let node = &cluster.nodes[old];
     fs::create_dir_all(node.data_dir().join("roots/dir")).unwrap();
+    await_rehearsal(&cluster, "", 1, "roots: Permission denied").await;
     for _ in 0..2 {
         node.command(&format!("reinit main {} --force --wait", node.name))
             .await;
@@ -344,6 +357,10 @@ async fn files_that_only_a_start_or_a_rewind_uses_are_examined() {
     fs::rename(&history, &hidden).unwrap();
     await_rehearsal(&cluster, "", 1, "00000002.history is missing").await;
     fs::rename(&hidden, &history).unwrap();
+    let intact = fs::read(&history).unwrap();
+    fs::write(&history, "junk").unwrap();
+    await_rehearsal(&cluster, "", 2, "syntax error in history file").await;
+    fs::write(&history, intact).unwrap();
 
     let mut file: Value = serde_json::from_slice(&fs::read(node.file()).unwrap()).unwrap();
     file["postgresql"]["parameters"]["logging_collector"] = json!("on");
@@ -360,7 +377,34 @@ async fn files_that_only_a_start_or_a_rewind_uses_are_examined() {
         [1; 200],
     )
     .unwrap();
-    await_rehearsal(&cluster, "", 2, "spare/state is damaged").await;
+    await_rehearsal(&cluster, "", 2, "pg_replslot/spare/state").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_that_do_not_suffice_for_the_data_cause_no_outage() {
+    let Some((mut cluster, primary)) = start().await else {
+        return;
+    };
+    let edit = async |setting: &str| command(&cluster, &format!("edit-config --force --pg {setting}")).await;
+    let (code, text) = edit("max_prepared_transactions=0").await;
+    assert!(code != 0 && text.contains("prepared transactions"), "{text}");
+    cluster.sql("COMMIT PREPARED 'open'").await;
+    // The slot is created while the change awaits a restart.
+    assert_eq!(edit("wal_level=replica").await.0, 0);
+    await_rehearsal(&cluster, "", 1, "wal_level").await;
+    cluster
+        .sql("SELECT pg_create_logical_replication_slot('reader', 'pgoutput')")
+        .await;
+    await_rehearsal(&cluster, "", 1, "so a restart reverts them: wal_level").await;
+    cluster.nodes.iter_mut().for_each(Node::kill_all);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.await_converged(STARTUP_S).await;
+    let slots = cluster.nodes[primary].postgres.sql("SHOW wal_level").await;
+    assert_eq!(slots.unwrap(), "logical");
+
+    let node = &cluster.nodes[cluster.others(primary)[0]];
+    fs::remove_file(node.data_dir().join("pg_multixact/offsets/0000")).unwrap();
+    await_rehearsal(&cluster, "", 2, "pg_multixact/offsets/0000").await;
 }
 
 /// Reboots each member, fails over, rejoins, and makes each member primary. Panics on an outage, a lost service or a clone.
@@ -403,6 +447,10 @@ async fn trial(seed: u64) {
     let Some((mut cluster, primary)) = start().await else {
         return;
     };
+    // So that there is a history of timelines.
+    let (old, primary) = (primary, cluster.others(primary)[0]);
+    cluster.switch_over(old, primary).await;
+    cluster.await_converged(RETURN_S).await;
     let damage = damage::inflict(&cluster, primary, &mut Dice(seed)).await;
     println!("seed {seed}: {}", damage.description);
     let (mut code, mut text) = command(&cluster, "rehearse --scrub").await;

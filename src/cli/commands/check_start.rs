@@ -56,8 +56,8 @@ async fn tried(
         parameters: effective.parameters,
         hba,
         ident: effective.pg_ident,
-        whole: false,
         from_nothing: true,
+        ..Trial::default()
     };
     let found = postgres
         .start_check()

@@ -33,6 +33,27 @@ pub struct Rehearse {
     scrub: bool,
 }
 
+/// What some member lacks for a complete answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Lacking {
+    /// It has not accepted the request.
+    request: bool,
+    new_result: bool,
+    any_result: bool,
+    scrub: bool,
+    /// A scrub to which there is no obstacle.
+    possible_scrub: bool,
+}
+
+impl Lacking {
+    /// Whether it may still arrive, `waited_ms` after the request and `idle_ms` after a scrub was last seen to run.
+    fn is_awaited(self, waited_ms: u64, idle_ms: u64) -> bool {
+        (self.new_result && !self.request && waited_ms < PATIENCE_MS)
+            || ((self.new_result || self.any_result) && waited_ms < MISSING_MS)
+            || (self.possible_scrub && idle_ms < MISSING_MS)
+    }
+}
+
 impl Rehearse {
     /// Returns the exit code.
     pub(crate) async fn execute(self, target: &Target, console: &mut Console<'_>) -> Result<u8, CliError> {
@@ -84,20 +105,22 @@ impl Rehearse {
             let waited_ms = clock::now().since(began);
             let health: Health = cluster.get("/status").await?.escaped().parse("a health report")?;
             let findings = || health.members.iter().flat_map(|member| &member.capabilities);
-            let is_old = findings().any(|it| it.age_ms.is_some_and(|ms| ms > waited_ms));
-            let is_missing = findings().any(|it| it.age_ms.is_none())
-                || health.members.iter().any(|it| it.capabilities.is_empty());
             let scrubs = Vec::from_iter(self.missing_scrubs(&health, waited_ms));
             if scrubs.iter().flatten().any(|it| it.is_running) {
                 scrubbed_at = clock::now();
             }
             let may_scrub =
                 |scrub: &Option<&ScrubStatus>| scrub.is_none_or(|it| it.is_running || it.obstacle.is_none());
-            let is_pending = (is_old && is_complete && waited_ms < PATIENCE_MS)
-                || ((is_old || is_missing) && waited_ms < MISSING_MS)
-                || (scrubs.iter().any(may_scrub) && clock::now().since(scrubbed_at) < MISSING_MS);
-            if !is_pending {
-                is_complete &= !is_old && !is_missing && scrubs.is_empty();
+            let lacking = Lacking {
+                request: !is_complete,
+                new_result: findings().any(|it| it.age_ms.is_some_and(|ms| ms > waited_ms)),
+                any_result: findings().any(|it| it.age_ms.is_none())
+                    || health.members.iter().any(|it| it.capabilities.is_empty()),
+                scrub: !scrubs.is_empty(),
+                possible_scrub: scrubs.iter().any(may_scrub),
+            };
+            if !lacking.is_awaited(waited_ms, clock::now().since(scrubbed_at)) {
+                is_complete = lacking == Lacking::default();
                 break health;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -161,5 +184,33 @@ fn cell(finding: &Finding) -> String {
         (Assessment::Failed, _) => "FAILED".to_owned(),
         (Assessment::Passed, Some(ms)) => format!("passed {} s ago", ms / 1_000),
         _ => "unknown".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_is_awaited_only_while_it_can_arrive() {
+        for (lacks, idle_ms, expected_ms) in [
+            ("", 0, 0),
+            ("new", 0, PATIENCE_MS),
+            ("new request", 0, MISSING_MS),
+            ("any", 0, MISSING_MS),
+            ("scrub", 0, 0),
+            ("scrub possible", MISSING_MS, 0),
+            ("scrub possible", MISSING_MS - 1, u64::MAX),
+        ] {
+            let lacking = Lacking {
+                request: lacks.contains("request"),
+                new_result: lacks.contains("new"),
+                any_result: lacks.contains("any"),
+                scrub: lacks.contains("scrub"),
+                possible_scrub: lacks.contains("possible"),
+            };
+            let end = (0..=2 * PATIENCE_MS).find(|ms| !lacking.is_awaited(*ms, idle_ms));
+            assert_eq!(end.unwrap_or(u64::MAX), expected_ms, "{lacks}");
+        }
     }
 }

@@ -47,7 +47,8 @@ impl Reload {
         let members = selection.resolve(&cluster, console)?;
         confirm_members(console, self.force, "reload", &members, "")?;
         let wait_s = loop_wait_s(&mut cluster).await;
-        let request = ApiRequest::change(Method::POST, "/reload", None).within(REQUEST_TIMEOUT);
+        // The member tests a start with the new settings first.
+        let request = ApiRequest::change(Method::POST, "/reload", None).within(REQUEST_TIMEOUT * 5);
         let mut result = CommandStatus::Success;
         for member in &members {
             let name = &member.name;

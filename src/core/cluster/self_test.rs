@@ -176,7 +176,8 @@ impl Report {
             .iter()
             .filter(|aged| aged.age_ms < super::Facts::SILENT_MS);
         let is_intact = |aged: &super::AgedReport| {
-            aged.report.postgres.is_some() && !aged.report.monitoring.has_damaged_data()
+            let measured = aged.report.monitoring.measurements.as_ref();
+            measured.is_some_and(|all| all.scrub.as_ref().is_some_and(|it| it.damage.is_none()))
         };
         let is_damaged = self.monitoring.has_damaged_data() && recent.clone().any(is_intact);
         self.postgres

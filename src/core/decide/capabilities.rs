@@ -395,7 +395,7 @@ fn data(own: &Measurements, is_primary: bool) -> Vec<Defect> {
     let installation = own.installation.as_ref();
     let of_files = installation.and_then(|it| it.copy_error.as_ref());
     if let Some(why) = of_files.or(own.scrub.as_ref().and_then(|it| it.copy_error.as_ref())) {
-        let text = format!("no member could be cloned or rewound from it: {why}");
+        let text = format!("no member could be cloned from it, or a rewind would fail: {why}");
         let defect = Defect::new(
             Capability::BeSource,
             Effect::RankLast,

@@ -27,6 +27,7 @@ pub(super) struct Scrubs {
     completed: Option<Moment>,
     /// When the checksum failures were last counted.
     counted_at: Option<Moment>,
+    commit_log_checked_at: Option<Moment>,
     has_checksums: bool,
     /// The last request for which a scrub was begun.
     answered: Option<Moment>,
@@ -95,15 +96,19 @@ impl Check for Scrubs {
                 record.counted(failures.unwrap_or(0), is_supported);
                 self.has_checksums = failures.is_some();
                 self.counted_at = Some(at);
-                // The trial start reports an unreadable control file.
-                let checked = ops.postgres.check_commit_log(&ops.session, record.oldest_xid);
-                if let Ok((oldest, lost)) = Box::pin(checked).await {
-                    record.oldest_xid = Some(oldest);
-                    if let Some(file) = lost {
-                        record.lost(&file);
-                    }
+            }
+        }
+        if input.is_due(self.commit_log_checked_at, SLOW_MS) {
+            let at = clock::now();
+            // It fails only if the server does not answer, or if the control file is unreadable, which the trial start reports.
+            let checked = ops.postgres.check_commit_log(&ops.session, record.oldest_xid);
+            if let Ok((oldest, lost)) = Box::pin(checked).await {
+                record.oldest_xid = Some(oldest);
+                if let Some(file) = lost {
+                    record.lost(&file);
                 }
             }
+            self.commit_log_checked_at = Some(at);
         }
         let obstacle = match self.counted_at {
             None => Some("its server has not responded".to_owned()),

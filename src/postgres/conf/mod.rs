@@ -4,6 +4,7 @@ pub(super) mod hba;
 pub(super) mod placement;
 pub(super) mod read;
 pub(super) mod start_check;
+mod state_check;
 pub(super) mod syntax;
 pub(super) mod validate;
 pub(super) mod write;

@@ -7,8 +7,9 @@
 //!
 //! A server that gets as far as the missing pg_wal would have started. The test touches no data, listens only on a socket in
 //! its own directory, and takes about 100 ms. It uses almost no memory, so it can run beside the real server; with `whole`
-//! it allocates as much as the real one.
+//! it allocates as much as the real one. The rest of a start is tested by [`state_check`](super::state_check).
 
+use super::state_check::ServerState;
 use super::validate::Refused;
 use super::{syntax, write};
 use crate::run::Program;
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Long enough for a slow machine; the server exits by itself.
-const DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 /// The directories that a server reads before it notices the missing pg_wal.
 pub(crate) const DIRS: [&str; 18] = [
     "base",
@@ -57,7 +58,7 @@ const NAME_FILES: [&str; 6] = [
 /// The default certificate and key files in the data directory.
 const USUAL_FILES: [&str; 2] = ["server.crt", "server.key"];
 /// A valid rule with which the server continues to the next check; only its own user can reach its socket.
-const ALLOW_LOCAL: &str = "local all all trust";
+pub(super) const ALLOW_LOCAL: &str = "local all all trust";
 /// How many errors of a file are reported.
 const MAX_ERRORS: usize = 3;
 
@@ -74,6 +75,8 @@ pub struct Trial {
     pub whole: bool,
     /// Create a temporary database cluster if there is no data yet, which takes a second.
     pub from_nothing: bool,
+    /// These are all of the member's parameters, so they must also suffice for its slots and prepared transactions.
+    pub with_state: bool,
 }
 
 /// The errors that prevent a server from starting, one message each.
@@ -111,10 +114,47 @@ impl StartCheck {
         trial: &Trial,
         before: &BTreeMap<String, String>,
     ) -> Result<StartProblems, PostgresError> {
+        // Only a change can be to blame for a state that does not start.
+        let trial = Trial {
+            with_state: trial.with_state && trial.parameters != *before,
+            ..trial.clone()
+        };
+        let (found, _) = self.try_all(trial, before).await?;
+        Ok(found)
+    }
+
+    /// The inner error is that of a start with the server's state.
+    async fn try_all(
+        &self,
+        mut trial: Trial,
+        before: &BTreeMap<String, String>,
+    ) -> Result<(StartProblems, Result<(), PostgresError>), PostgresError> {
         let mut found = StartProblems::default();
-        let mut trial = trial.clone();
-        let Some(why) = self.start_without_bad_files(&mut trial, &mut found).await? else {
-            return Ok(found);
+        self.revert_refused(&mut trial, before, None, &mut found).await?;
+        let with_state = async {
+            let read = |postgres: &Postgres| ServerState::read(postgres.data_dir());
+            if trial.with_state
+                && let Some(mut state) = self.postgres.blocking(read).await?
+            {
+                self.revert_refused(&mut trial, before, Some(&mut state), &mut found)
+                    .await?;
+            }
+            Ok(())
+        };
+        let outcome = Box::pin(with_state).await;
+        Ok((found, outcome))
+    }
+
+    /// Gives each parameter that prevents a start its value of `before`, and adds it to `found`.
+    async fn revert_refused(
+        &self,
+        trial: &mut Trial,
+        before: &BTreeMap<String, String>,
+        mut state: Option<&mut ServerState>,
+        found: &mut StartProblems,
+    ) -> Result<(), PostgresError> {
+        let Some(why) = self.start_once(trial, state.as_deref_mut(), found).await? else {
+            return Ok(());
         };
         let new = std::mem::replace(&mut trial.parameters, before.clone());
         let names: BTreeSet<&String> = new.keys().chain(before.keys()).collect();
@@ -124,7 +164,7 @@ impl StartCheck {
             .collect();
         if differing.is_empty()
             || self
-                .start_without_bad_files(&mut trial, &mut found)
+                .start_once(trial, state.as_deref_mut(), found)
                 .await?
                 .is_some()
         {
@@ -136,7 +176,7 @@ impl StartCheck {
         };
         if let [name] = differing.as_slice() {
             found.parameters.push(refused(name, why));
-            return Ok(found);
+            return Ok(());
         }
         for name in differing {
             let mut more = trial.clone();
@@ -144,12 +184,12 @@ impl StartCheck {
                 Some(value) => more.parameters.insert(name.clone(), value.clone()),
                 None => more.parameters.remove(name),
             };
-            match self.start_without_bad_files(&mut more, &mut found).await? {
-                None => trial = more,
+            match self.start_once(&mut more, state.as_deref_mut(), found).await? {
+                None => *trial = more,
                 Some(why) => found.parameters.push(refused(name, why)),
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Like [`objections`](Self::objections), but also checks the binaries. Returns the parameters that a start would revert.
@@ -162,7 +202,8 @@ impl StartCheck {
         before: &BTreeMap<String, String>,
     ) -> Result<Vec<Refused>, PostgresError> {
         self.postgres.blocking(Postgres::check_installation).await?;
-        let found = self.objections(trial, before).await?;
+        let (found, with_state) = self.try_all(trial.clone(), before).await?;
+        with_state?;
         // A start keeps the previous file in place of new lines, and a copy in place of the operator's file.
         match found.hba {
             Some(why) if trial.hba.is_none() && self.postgres.conf().last_valid_hba().is_none() => {
@@ -197,11 +238,15 @@ impl StartCheck {
 
     /// Tests a start, replacing configuration files with errors by valid ones; returns why the server does not start even
     /// so.
-    async fn start_without_bad_files(
+    async fn start_once(
         &self,
         trial: &mut Trial,
+        state: Option<&mut ServerState>,
         found: &mut StartProblems,
     ) -> Result<Option<String>, PostgresError> {
+        if let Some(state) = state {
+            return Box::pin(self.try_state(state, &trial.parameters)).await;
+        }
         loop {
             match self.try_start(trial).await? {
                 None => return Ok(None),
@@ -219,6 +264,34 @@ impl StartCheck {
     }
 
     async fn try_start(&self, trial: &Trial) -> Result<Option<Fault>, PostgresError> {
+        let (place, tried) = self.make_place(trial).await?;
+        let program = Program::new("postgres", DEADLINE);
+        let program = self.with_options(program, InstanceKind::StartCheck, &place, &tried, trial.whole);
+        let mut stderr = Vec::new();
+        let keep = |line: &str| stderr.push(line.to_owned());
+        self.postgres.binaries().watch(program, |_| (), keep).await?;
+        read(&stderr, &tried)
+    }
+
+    /// Adds the options that confine a server to the directory of its test.
+    pub(super) fn with_options(
+        &self,
+        program: Program,
+        kind: InstanceKind,
+        place: &TrialDir,
+        tried: &TriedFiles,
+        whole: bool,
+    ) -> Program {
+        let overrides = overrides(&place.dir, tried, whole).into_iter();
+        program
+            .arg("-D")
+            .arg(&place.dir)
+            .args(kind.options(self.postgres.version().major))
+            .args(overrides.map(|(name, value)| format!("--{name}={value}")))
+    }
+
+    /// Creates the directory for a test.
+    pub(super) async fn make_place(&self, trial: &Trial) -> Result<(TrialDir, TriedFiles), PostgresError> {
         let place = TrialDir {
             dir: std::env::temp_dir().join(format!(
                 "matriarch-trial-{}-{}",
@@ -250,21 +323,10 @@ impl StartCheck {
             let tried = check.prepare(&mut place, &source, &asked)?;
             Ok((place, tried))
         };
-        let (place, tried) = files::run_blocking(prepare).await?;
-        let mut program = Program::new("postgres", DEADLINE)
-            .arg("-D")
-            .arg(&place.dir)
-            .args(InstanceKind::StartCheck.options(self.postgres.version().major));
-        for (name, value) in overrides(&place.dir, &tried, trial.whole) {
-            program = program.arg(format!("--{name}={value}"));
-        }
-        let mut stderr = Vec::new();
-        let keep = |line: &str| stderr.push(line.to_owned());
-        self.postgres.binaries().watch(program, |_| (), keep).await?;
-        read(&stderr, &tried)
+        files::run_blocking(prepare).await
     }
 
-    /// Creates the directory for the test; blocking.
+    /// Fills it; blocking.
     fn prepare(
         &self,
         place: &mut TrialDir,
@@ -388,7 +450,7 @@ struct TriedFile {
 }
 
 #[derive(Debug, Default)]
-struct TriedFiles {
+pub(super) struct TriedFiles {
     hba: TriedFile,
     ident: TriedFile,
 }
@@ -488,8 +550,8 @@ fn errors(stderr: &[String], file: &TriedFile) -> Option<String> {
 }
 
 /// The directory and files of a test; removed when dropped.
-struct TrialDir {
-    dir: PathBuf,
+pub(super) struct TrialDir {
+    pub(super) dir: PathBuf,
     beside: Vec<PathBuf>,
 }
 

@@ -59,7 +59,6 @@ impl PgData {
         let mut found = AccessErrors::default();
         let mut needed = DIRS.iter().chain(&NEEDED);
         found.start = needed.find_map(|name| missing(&dir.join(name)));
-        found.start = found.start.or_else(|| damaged_state(dir));
         if timeline > 1 {
             found.copy = missing(&dir.join(format!("pg_wal/{timeline:08X}.history")));
         }
@@ -89,50 +88,25 @@ fn missing(path: &Path) -> Option<String> {
     matches!(path.try_exists(), Ok(false)).then(|| format!("{} is missing", path.display()))
 }
 
-/// The first of the files with a checksum that only a start reads, if it does not match. The server replaces them atomically.
-fn damaged_state(dir: &Path) -> Option<String> {
-    let matches = |bytes: &[u8], sum: &[u8; 4]| crc32c::crc32c(bytes) == u32::from_ne_bytes(*sum);
-    let origins = dir.join("pg_logical/replorigin_checkpoint");
-    let is_whole = |bytes: &[u8]| {
-        bytes
-            .split_last_chunk()
-            .is_some_and(|(rest, sum)| matches(rest, sum))
-    };
-    if fs::read(&origins).is_ok_and(|bytes| !is_whole(&bytes)) {
-        return Some(format!("{} is damaged", origins.display()));
-    }
-    let slots = dir.join("pg_replslot").read_dir().ok()?.flatten();
-    // A slot that is being created or dropped has an extension.
-    let mut slots = slots
-        .map(|entry| entry.path())
-        .filter(|slot| slot.extension().is_none());
-    slots.find_map(|slot| {
-        let state = slot.join("state");
-        let is_damaged = match fs::read(&state) {
-            Ok(bytes) => {
-                let parts = bytes.get(4..).and_then(<[u8]>::split_first_chunk);
-                parts.is_none_or(|(sum, rest)| !matches(rest, sum))
-            }
-            Err(why) => why.kind() == ErrorKind::NotFound && slot.is_dir(),
-        };
-        is_damaged.then(|| format!("{} is damaged", state.display()))
-    })
-}
-
 /// Replaces the files that PostgreSQL's user can only read with copies that it can write: pg_rewind would fail when it overwrites them.
-pub(super) fn make_writable(dir: &Path) -> io::Result<()> {
-    for entry in dir.read_dir()? {
-        let path = entry?.path();
-        let meta = path.symlink_metadata()?;
+pub(super) fn make_writable(dir: &Path) -> Result<(), PostgresError> {
+    for name in files::exact_names(dir)?.unwrap_or_default() {
+        let path = dir.join(name);
+        let replace = |mode: u32| {
+            let copy = files::with_suffix(&path, ".matriarch-tmp");
+            fs::copy(&path, &copy)?;
+            fs::set_permissions(&copy, Permissions::from_mode(mode & 0o100 | 0o600))?;
+            File::open(&copy)?.sync_all()?;
+            fs::rename(&copy, &path)
+        };
+        let meta = path
+            .symlink_metadata()
+            .map_err(PostgresError::file("examine the file", &path))?;
         let is_own = DIRS.iter().chain(&NEEDED).any(|name| path.ends_with(name));
         if meta.is_dir() && !is_own {
             make_writable(&path)?;
         } else if meta.is_file() && may(&path, AccessFlags::W_OK) == Err(Errno::EACCES) {
-            let copy = files::with_suffix(&path, ".matriarch-tmp");
-            fs::copy(&path, &copy)?;
-            fs::set_permissions(&copy, Permissions::from_mode(meta.mode() & 0o100 | 0o600))?;
-            File::open(&copy)?.sync_all()?;
-            fs::rename(&copy, &path)?;
+            replace(meta.mode()).map_err(PostgresError::file("replace the read-only file", &path))?;
         }
     }
     Ok(())
@@ -162,6 +136,8 @@ fn examine(path: &Path, more: AccessFlags, budget: &mut usize) -> Option<String>
             return Ok(None);
         }
         for entry in path.read_dir()?.take(MAX_ENTRIES.0.min(*budget)) {
+            // pg_rewind replaces or removes the entries, and pg_basebackup must create them in a directory of the same mode.
+            may(path, AccessFlags::W_OK)?;
             *budget = budget.saturating_sub(1);
             if let Some(error) = examine(&entry?.path(), more, budget) {
                 return Ok(Some(error));

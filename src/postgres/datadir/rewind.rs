@@ -53,7 +53,7 @@ impl Postgres {
         let prepare = |postgres: &Self| {
             let dir = postgres.setup().real_data_dir();
             let _as_owner = files::as_owner();
-            make_writable(&dir).map_err(PostgresError::file("replace the read-only files in", &dir))
+            make_writable(&dir)
         };
         if let Err(why) = self.blocking(prepare).await {
             tracing::warn!("{why}");

@@ -59,6 +59,8 @@ const ISOLATION: [(&str, &str, u32, Option<Exception>); 19] = [
 pub enum InstanceKind {
     /// Tests settings without any data, and exits before it starts a worker.
     StartCheck,
+    /// Tests a start in single-user mode, with a copy of the member's state but without its relations.
+    StateCheck,
     /// Recovers the member's own data in single-user mode: a restored backup, or a standby before a rewind.
     OwnRecovery,
     /// The copy of a restore or of a restore test.
@@ -83,6 +85,7 @@ impl InstanceKind {
                 exception,
                 WalRetention | Libraries | Workers | Buffers | HugePages
             ),
+            Self::StateCheck => false,
             Self::OwnRecovery => exception != Network,
             Self::RestoredCopy {
                 has_port,

@@ -14,6 +14,9 @@ const SOCKETS_MODE: u32 = 0o2775;
 /// The socket directories of distribution packages.
 const USUAL: [&str; 2] = ["/run/postgresql", "/var/run/postgresql"];
 const LOGS: &str = "log_directory";
+const IN_PLACE: &str = "allow_in_place_tablespaces";
+/// Earlier versions only warn of a tablespace that is in place without that parameter.
+const IN_PLACE_PANICS_SINCE: u32 = 15;
 const PID_FILE: &str = "external_pid_file";
 
 /// The parameters that name such directories or a file in one.
@@ -58,8 +61,8 @@ impl Postmaster {
         Ok(())
     }
 
-    /// Checks that a start would find or create the directories of the sockets and of the log, and could write there. A trial start
-    /// uses neither. Blocking.
+    /// Checks that a start would find or create the directories of the sockets and of the log, could write there, and would accept those of the
+    /// tablespaces. A trial start uses none of them. Blocking.
     ///
     /// # Errors
     /// `Misconfigured` if it would not.
@@ -76,9 +79,15 @@ impl Postmaster {
         };
         let sockets = wanted(SOCKETS, &value(SOCKETS).unwrap_or_default());
         let mut dirs = Vec::from_iter(sockets.into_iter().map(|(dir, _)| (SOCKETS, dir)));
-        if value("logging_collector").and_then(|it| boolean(&it)) == Some(true) {
-            let dir = value(LOGS).unwrap_or_else(|| "log".to_owned());
-            dirs.push((LOGS, self.postgres.data_dir().join(dir)));
+        let is_on = |name| value(name).and_then(|it| boolean(&it)) == Some(true);
+        let data_dir = self.postgres.data_dir();
+        let mut log = None;
+        if is_on("logging_collector") {
+            let dir = data_dir.join(value(LOGS).unwrap_or_else(|| "log".to_owned()));
+            let name =
+                value("log_filename").and_then(|name| log_name(&name, value("log_timezone").as_deref()));
+            log = name.map(|name| dir.join(name));
+            dirs.push((LOGS, dir));
         }
         let is_root = self.postgres.owner().is_some();
         let _as_owner = files::as_owner();
@@ -93,8 +102,44 @@ impl Postmaster {
                 )));
             }
         }
-        Ok(())
+        if let Some(log) = log.filter(|log| log.exists())
+            && let Err(why) = may(&log, AccessFlags::W_OK)
+        {
+            return Err(PostgresError::Misconfigured(format!(
+                "log_filename: PostgreSQL's user cannot write to {}: {}",
+                log.display(),
+                why.desc()
+            )));
+        }
+        let tablespaces = data_dir
+            .join("pg_tblspc")
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut in_place = tablespaces.map(|entry| entry.path()).filter(|path| {
+            !path.is_symlink()
+                && path
+                    .file_name()
+                    .and_then(|name| name.to_str()?.parse::<u32>().ok())
+                    .is_some()
+        });
+        match in_place.next() {
+            Some(path) if self.postgres.version().major >= IN_PLACE_PANICS_SINCE && !is_on(IN_PLACE) => {
+                Err(PostgresError::Misconfigured(format!(
+                    "{} is not a symbolic link, so a standby needs {IN_PLACE}",
+                    path.display()
+                )))
+            }
+            _ => Ok(()),
+        }
     }
+}
+
+/// The name of the log file that a server would open now. The default name has the seconds in it, so that is a new file.
+fn log_name(pattern: &str, zone: Option<&str>) -> Option<String> {
+    let now = jiff::Timestamp::now().in_tz(zone.unwrap_or("UTC")).ok()?;
+    jiff::fmt::strtime::format(pattern, &now).ok()
 }
 
 /// Whether root may create this directory of a parameter.
