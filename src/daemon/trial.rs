@@ -92,6 +92,15 @@ fn writable(path: &Path, depth: u32) -> Result<(), TrialError> {
     if !is_dir || depth == 0 {
         return Ok(());
     }
-    let mut entries = path.read_dir().into_iter().flatten().flatten();
-    entries.try_for_each(|entry| writable(&entry.path(), depth - 1))
+    // sled ignores other files in its directory, but a start copies them.
+    let is_used = |name: &str| {
+        ["blobs", "conf", "db"].contains(&name) || name.starts_with("snap.") || !path.ends_with("log")
+    };
+    for entry in path.read_dir().into_iter().flatten().flatten() {
+        if is_used(&entry.file_name().to_string_lossy()) || access(&entry.path(), AccessFlags::R_OK).is_err()
+        {
+            writable(&entry.path(), depth - 1)?;
+        }
+    }
+    Ok(())
 }
