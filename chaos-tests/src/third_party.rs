@@ -67,6 +67,7 @@ pub fn start_haproxy(program: &Path, dir: &Path, nodes: &[Ipv4Addr], text: &str)
         .replace("check-ssl verify none ", "")
         .replace("check port 8008", &format!("check port {REST_PORT}"))
         .replace("bind *:", &format!("bind {}:", frontend_ip(nodes[0])))
+        .replace(" group haproxy", "")
         .replace("/run/haproxy/admin.sock", &socket);
     let file = dir.join("haproxy.cfg");
     std::fs::write(&file, text).expect("the file of HAProxy is written");
