@@ -58,7 +58,9 @@ groups:
   - name: matriarch-events
     rules:
       - alert: MatriarchNodeDown
-        expr: up{job="matriarch"} == 0
+        expr: >-
+          up{job="matriarch"} == 0 unless on (job, instance) (last_over_time(matriarch_build_info[2h])
+          and on (scope, name) label_replace(max by (scope, member) (matriarch_member_drained) == 1, "name", "$1", "member", "(.*)"))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -73,21 +75,37 @@ groups:
           summary: "{{ $labels.scope }}: {{ $value }} nodes accept writes"
           description: Either two clusters with the same name are scraped, or fencing has failed.
           runbook_url: "docs/runbook.md#matriarchtwoprimaries"
+      - alert: MatriarchVipHeldTwice
+        expr: sum by (scope) (matriarch_vip_held) > 1
+        for: 20s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.scope }}: {{ $value }} nodes have the virtual IP"
+          description: Clients may reach either of them.
+          runbook_url: "docs/runbook.md#matriarchvipheldtwice"
+      - alert: MatriarchMembersChanged
+        expr: max by (scope) (changes(matriarch_members[15m])) > 0
+        for: 0s
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.scope }}: a member was added or removed"
+          description: The number of members changed in the last 15 minutes.
+          runbook_url: "docs/runbook.md#matriarchmemberschanged"
       - alert: MatriarchFailover
-        expr: sum by (scope) (max by (scope, rule) (increase(matriarch_failovers_total[15m]))) > 0
+        expr: max by (scope) (matriarch_recent_failovers{window="15m"}) > 0
         for: 0s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.scope }}: the primary has changed"
-          description: Another member became primary in the last 15 minutes.
+          summary: "{{ $labels.scope }}: the primary has failed over"
+          description: Another member became primary in the last 15 minutes, and not by a switchover.
           runbook_url: "docs/runbook.md#matriarchfailover"
       - alert: MatriarchFailoversRepeat
-        expr: sum by (scope) (max by (scope, rule) (increase(matriarch_failovers_total[1h]))) > 3
+        expr: max by (scope) (matriarch_recent_failovers{window="1h"}) > 3
         for: 0s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.scope }}: the primary changes repeatedly"
-          description: The primary changed more than three times in the last hour.
+          summary: "{{ $labels.scope }}: the primary fails over repeatedly"
+          description: There were more than three failovers in the last hour.
           runbook_url: "docs/runbook.md#matriarchfailoversrepeat"
       - alert: MatriarchPostgresEndsRepeatedly
         expr: increase(matriarch_guard_postmaster_exits_total[15m]) > 3

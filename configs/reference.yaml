@@ -358,6 +358,8 @@ bootstrap:
     #ignore_slots: [{name: archive, type: physical}]
     # The repository and stanza to which this cluster does not write. bootstrap.from_backup and `promote-cluster --detach` set it, and only `matriarch backup resume` removes it.
     #backup_suspended: /mnt/backups (stanza main)
+    # The members that are out of service for maintenance. Only `matriarch drain`, `matriarch undrain` and a daemon that systemd stops change it.
+    #drained: {node2: {since_ms: 1800000000000}}
     # Whether PostgreSQL starts without background workers, such as job schedulers, and the scripts and recovery_conf of the dynamic configuration are ignored. bootstrap.from_backup sets it, and `matriarch backup resume` removes it. A change requires a restart.
     #isolated: true
     # Whether the primary keeps running while it cannot reach any Raft voter, provided that every other member with data confirms that it will not be promoted. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.

@@ -80,6 +80,32 @@ impl RequestBody for RehearseBody {
     }
 }
 
+/// `POST /drain` and `DELETE /drain`.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct DrainBody {
+    pub(crate) name: String,
+    /// Seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) grace: Option<u64>,
+}
+
+impl DrainBody {
+    /// The default of `grace`.
+    pub(crate) const GRACE_S: u64 = 300;
+}
+
+impl RequestBody for DrainBody {
+    fn read(body: &Object) -> Result<Self, Refusal> {
+        Ok(Self {
+            name: AddMemberBody::read(body)?.name,
+            grace: body
+                .contains_key("grace")
+                .then(|| number(body, "grace"))
+                .transpose()?,
+        })
+    }
+}
+
 /// `POST /rolling-restart`.
 #[derive(Debug, PartialEq, Serialize)]
 pub(crate) struct RollingRestartBody {

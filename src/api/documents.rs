@@ -195,6 +195,7 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
         stale_reason: stale_reason(facts, now),
         conditions: conditions(&health::assess(facts, now)),
         pause: facts.state.pause.is_on(),
+        drained: facts.settings.drained.keys().map(ToString::to_string).collect(),
         scheduled_switchover: scheduled_switchover(facts),
         scope: facts.scope.clone(),
     })

@@ -30,6 +30,10 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         .map(|(name, member)| member_status(&view, name, member))
         .collect();
     let skipped = state.events.len().saturating_sub(EVENTS);
+    let all_changes = Vec::from_iter(state.events.iter().filter(|event| event.change.is_some()));
+    let is_planned = |event: &&Event| event.change.as_ref().is_some_and(|it| it.is_planned);
+    let changes = notable(&all_changes, EVENTS / 2, is_planned);
+    let changes = Vec::from_iter(changes.filter_map(|event| change(facts, event)));
     dumps(&ExplainDocument {
         scope: facts.scope.clone(),
         name: facts.me.clone(),
@@ -62,16 +66,26 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         }),
         members,
         events: state.events.iter().skip(skipped).map(event).collect(),
-        changes: state
-            .events
-            .iter()
-            .skip(skipped)
-            .filter_map(|event| change(facts, event))
-            .collect(),
+        omitted_changes: all_changes.len() - changes.len(),
+        changes,
         procedures: state.running().map(procedure_line).collect(),
         stale_reason: stale_reason(facts, now),
         conditions: conditions(&health::assess(facts, now)),
     })
+}
+
+/// The newest `count` changes, and the newest `count` unplanned ones, which planned ones would hide; oldest first, like `all`.
+pub(crate) fn notable<T>(
+    all: &[T],
+    count: usize,
+    is_planned: impl Fn(&T) -> bool,
+) -> impl DoubleEndedIterator<Item = &T> {
+    let mut unplanned = 0;
+    let newest = all.iter().rev().enumerate().filter(|(at, one)| {
+        unplanned += usize::from(!is_planned(one));
+        *at < count || (!is_planned(one) && unplanned <= count)
+    });
+    Vec::from_iter(newest.map(|(_, one)| one)).into_iter().rev()
 }
 
 fn procedure_line(running: &Procedure) -> String {
@@ -185,6 +199,19 @@ fn tenure(report: &Report) -> Option<String> {
         EpochClaim::Holding { epoch } => Some(format!("is the primary (epoch {epoch})")),
         EpochClaim::Ended { epoch, why, .. } => {
             Some(format!("has stopped as primary (epoch {epoch}): {why}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn planned_changes_do_not_hide_unplanned_ones() {
+        for (all, shown) in [("pFp", "Fp"), ("FGHpqr", "GHqr"), ("FpGH", "GH"), ("", "")] {
+            let found = String::from_iter(super::notable(&Vec::from_iter(all.chars()), 2, |it| {
+                it.is_lowercase()
+            }));
+            assert_eq!(found, shown);
         }
     }
 }

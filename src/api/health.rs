@@ -63,7 +63,7 @@ pub fn readiness(query: &Query, facts: &Facts, now: Moment) -> StatusCode {
         .unwrap_or_else(|| i64::try_from(facts.settings.maximum_lag_on_failover).unwrap_or(i64::MAX));
     let within_limit = !probe.is_behind(at.map(|lsn| lsn.0), limit);
     let streams = postgres.is_streaming();
-    let works = probe.is_running() && !facts.report.sheds_readers(&facts.members);
+    let works = probe.is_running() && !facts.report.sheds_readers(facts);
     status(works && postgres.role == Role::Replica && streams && within_limit)
 }
 
@@ -112,7 +112,7 @@ impl Probe<'_> {
         self.is_running()
             && postgres.role == Role::Replica
             && !postgres.diverged
-            && !self.facts.report.sheds_readers(&self.facts.members)
+            && !self.facts.report.sheds_readers(self.facts)
             && !self.is_standby_leader()
             && !tags.is_some_and(|t| t.noloadbalance)
             && !self

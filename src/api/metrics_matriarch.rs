@@ -3,7 +3,8 @@
 use super::metrics::{MetricsWriter, Seconds};
 use super::metrics_proxy::proxy_metrics;
 use super::view::View;
-use matriarch_core::cluster::{Facts, GuardStatus, Moment, UpgradePhase, WatchdogStatus};
+use matriarch_core::cluster::{Facts, GuardStatus, Moment, PrimaryChange, UpgradePhase, WatchdogStatus};
+use matriarch_core::health::MemberHealth;
 use std::collections::BTreeMap;
 
 /// The rules that promote another member. Each is exported from the start, because Prometheus sees no increase in a counter that
@@ -71,6 +72,22 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
             }
         }
     }
+    let drained = health.members.iter();
+    out.family(
+        "matriarch_member_drained",
+        "Value is 1 while that member is drained and not overdue, 0 otherwise.",
+        "gauge",
+        "member",
+        drained.map(|it| (it.name.as_str(), u8::from(it.is_excused))),
+    );
+    if let Some((_, is_here)) = facts.report.monitoring.vip {
+        out.flag(
+            "matriarch_vip_held",
+            "Value is 1 if this node has the virtual IP, 0 otherwise; absent without one.",
+            is_here,
+        );
+    }
+    resources(out, health.members.iter().find(|it| it.name == facts.me));
     primacy(out, facts, now);
     raft(out, facts, now);
     members(out, facts, now);
@@ -117,6 +134,33 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     }
 }
 
+fn resources(out: &mut MetricsWriter, own: Option<&MemberHealth>) {
+    if let Some(usage) = own.and_then(|it| it.connections) {
+        out.gauge(
+            "matriarch_connections",
+            "Number of client sessions on this node's PostgreSQL.",
+            usage.used,
+        );
+        out.gauge(
+            "matriarch_connections_limit",
+            "Number of those that it admits, without the reserved ones.",
+            usage.limit,
+        );
+    }
+    if let Some(usage) = own.and_then(|it| it.disk) {
+        out.gauge(
+            "matriarch_disk_used_bytes",
+            "Bytes in use on the fullest file system that this node writes to.",
+            usage.used,
+        );
+        out.gauge(
+            "matriarch_disk_size_bytes",
+            "Size of that file system.",
+            usage.limit,
+        );
+    }
+}
+
 fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     let held = facts.has_lease(now);
     let left_ms = if held { facts.lease.until.since(now) } else { 0 };
@@ -160,6 +204,25 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "counter",
         "rule",
         failovers,
+    );
+    let now_ms = facts.last_seen_s * 1_000;
+    let unplanned = facts.state.events.iter().filter(|event| {
+        let is_failover =
+            |change: &PrimaryChange| !change.is_planned && event.member.as_ref() != Some(&change.from);
+        event.change.as_ref().is_some_and(is_failover)
+    });
+    let within = |minutes: u64| {
+        unplanned
+            .clone()
+            .filter(|it| it.at_ms.abs_diff(now_ms) < minutes * 60_000)
+            .count()
+    };
+    out.family(
+        "matriarch_recent_failovers",
+        "Number of unplanned changes of primary in the last 15m and 1h; switchovers do not count.",
+        "gauge",
+        "window",
+        [("15m", within(15)), ("1h", within(60))],
     );
     if let Some(gap_ms) = facts.vitals.gap_ms {
         out.gauge(

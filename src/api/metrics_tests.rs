@@ -32,6 +32,7 @@ fn everything() -> String {
     Arc::make_mut(&mut facts.report)
         .procedures
         .insert(facts.state.revision, progress);
+    Arc::make_mut(&mut facts.report).monitoring.vip = Some(([10, 0, 0, 9].into(), true));
     let state = Arc::make_mut(&mut facts.state);
     state.timelines = vec![promotion()];
     state.procedures = vec![crate::api::fixtures::upgrade(state.revision)];
@@ -145,7 +146,19 @@ fn the_failover_counter_is_initialized_for_every_promoting_rule() {
 }
 
 /// The allowed functions and aggregations, so that a misspelt one is noticed.
-const FUNCTIONS: [&str; 8] = ["count", "delta", "increase", "max", "min", "rate", "sum", "time"];
+const FUNCTIONS: [&str; 11] = [
+    "changes",
+    "count",
+    "delta",
+    "increase",
+    "label_replace",
+    "last_over_time",
+    "max",
+    "min",
+    "rate",
+    "sum",
+    "time",
+];
 
 /// Collects the metrics that an expression uses.
 fn asked(node: &Node, names: &mut BTreeSet<String>) {
@@ -183,7 +196,13 @@ fn assert_known(expression: &str, known: &BTreeSet<String>) {
 
 fn known() -> BTreeSet<String> {
     let own = metrics(&everything()).into_iter().map(|metric| metric.name);
-    own.chain(["up".to_owned()]).collect()
+    // These need a backup repository.
+    let others = [
+        "up",
+        "matriarch_backup_last_timestamp_seconds",
+        "matriarch_restore_test_timestamp_seconds",
+    ];
+    own.chain(others.map(str::to_owned)).collect()
 }
 
 #[test]
@@ -209,7 +228,10 @@ fn alerts_use_existing_metrics_and_link_to_the_runbook() {
                 "{name}: {wait}"
             );
             let severity = rule["labels"]["severity"].as_str().unwrap();
-            assert!(["critical", "warning"].contains(&severity), "{name}: {severity}");
+            assert!(
+                ["critical", "warning", "info"].contains(&severity),
+                "{name}: {severity}"
+            );
             let notes = &rule["annotations"];
             assert!(
                 notes["summary"].is_string() && notes["description"].is_string(),
@@ -308,18 +330,19 @@ fn the_dashboard_uses_only_existing_metrics() {
     assert!(panels >= 12, "{panels}");
 }
 
-/// Runs Prometheus' own checker where it is installed.
+/// Has Prometheus evaluate the rules, where it is installed.
 #[test]
 fn promtool_agrees() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("configs/alerts.yaml");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api/testdata/alerts_test.yaml");
     match std::process::Command::new("promtool")
-        .args(["check", "rules"])
+        .args(["test", "rules"])
         .arg(file)
         .output()
     {
         Ok(output) => assert!(
             output.status.success(),
-            "{}",
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         ),
         Err(_) => {

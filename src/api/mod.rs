@@ -63,6 +63,7 @@ pub use access::Access;
 pub(crate) use documents::object;
 pub use documents::{CONTRACT, cluster_document, health_document, history_document};
 pub use explain::explain_document;
+pub(crate) use explain::notable;
 pub use metrics::{Refused, metrics_text};
 pub use query::Query;
 pub use requests::Operator;

@@ -11,9 +11,9 @@
 //! an operator on one machine of the cluster can operate all nodes even if requests from other machines are refused.
 
 use super::bodies::{
-    AddMemberBody, BackupAction, BackupBody, BootstrapBody, Object, PromoteBody, RehearseBody, ReinitBody,
-    RemoveMemberBody, RequestBody, RestoreBody, RestoreOptions, RollingRestartBody, SiteBody, UpgradeBody,
-    number, string,
+    AddMemberBody, BackupAction, BackupBody, BootstrapBody, DrainBody, Object, PromoteBody, RehearseBody,
+    ReinitBody, RemoveMemberBody, RequestBody, RestoreBody, RestoreOptions, RollingRestartBody, SiteBody,
+    UpgradeBody, number, string,
 };
 use super::query::decoded;
 use super::wire::Reply;
@@ -23,8 +23,8 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use matriarch_core::cluster::{
-    BackupRequest, ClusterRequest, Epoch, Lsn, NodeRequest, Refusal, RequestResult, RestoreMode, RestorePlan,
-    ResultCode, Revision, SiteRequest, SwitchoverRequest, UpgradeRequest, refusal,
+    BackupRequest, ClusterRequest, DrainRequest, Epoch, Lsn, NodeRequest, Refusal, RequestResult,
+    RestoreMode, RestorePlan, ResultCode, Revision, SiteRequest, SwitchoverRequest, UpgradeRequest, refusal,
 };
 use matriarch_core::config;
 use matriarch_core::procedure::status::Procedures;
@@ -151,6 +151,17 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
                 force,
                 dry_run,
             }))
+        }),
+        ("POST", "drain") => (Required, |body| {
+            let DrainBody { name, grace } = DrainBody::read(body)?;
+            Ok(Cluster(ClusterRequest::Drain(DrainRequest {
+                member: name,
+                grace_ms: grace.unwrap_or(DrainBody::GRACE_S).saturating_mul(1_000),
+                until_restart_of: None,
+            })))
+        }),
+        ("DELETE", "drain") => (Required, |body| {
+            Ok(Cluster(ClusterRequest::Undrain(DrainBody::read(body)?.name)))
         }),
         ("POST", "failsafe") => (Required, |body| {
             Ok(Node(NodeRequest::KeepPrimary {
@@ -344,8 +355,10 @@ impl Verb {
         let answer = if is_private { "" } else { done.text.as_str() };
         let what = changed.unwrap_or(shown);
         let line = format!("{command} from {client}: {what}: {} {answer}", done.http_status());
-        // A primary that no voter answers asks several times in a second.
-        if self.segment == "failsafe" {
+        // A primary that no voter answers asks several times in a second, and so does a client that awaits a drain.
+        let is_poll =
+            self.segment == "drain" && done.status == ResultCode::Accepted && done.revision == Revision(0);
+        if self.segment == "failsafe" || is_poll {
             tracing::debug!("{line}");
         } else {
             tracing::info!("{line}");

@@ -25,6 +25,8 @@ pub(crate) struct ClusterDocument {
     pub(crate) conditions: Vec<Value>,
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(crate) pause: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) drained: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) scheduled_switchover: Option<Value>,
     pub(crate) scope: String,
@@ -129,6 +131,9 @@ pub(crate) struct ExplainDocument {
     /// One record for each change of primary, the newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) changes: Vec<ChangeEntry>,
+    /// How many recorded changes are not in that list.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) omitted_changes: usize,
     /// One line for each running procedure.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) procedures: Vec<String>,
@@ -311,6 +316,10 @@ pub(crate) struct RaftMember {
     /// The age of its last report.
     pub(crate) last_heard_ms: Option<u64>,
     pub(crate) leaving: bool,
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 #[cfg(test)]

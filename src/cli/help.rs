@@ -18,6 +18,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "restart",
             "reload",
             "reinit",
+            "drain",
+            "undrain",
             "pause",
             "resume",
             "flush",

@@ -54,7 +54,9 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 18] = [
+const MATRIARCH_ONLY: [&str; 20] = [
+    "drain",
+    "undrain",
     "rehearse",
     "drill",
     "backup",
@@ -120,6 +122,10 @@ pub enum Command {
     Reload(At<commands::reload::Reload>),
     /// Reinitialize replicas from a new base backup
     Reinit(At<commands::reinit::Reinit>),
+    /// Move all work away from a member, and wait until its machine can be turned off
+    Drain(At<commands::drain::Drain>),
+    /// End the drain of a member, and wait until the cluster can rely on it again
+    Undrain(At<commands::drain::Undrain>),
     /// Disable automatic failover (maintenance mode)
     Pause(At<commands::pause::Pause>),
     /// Resume automatic failover
@@ -231,6 +237,8 @@ impl Command {
             Self::Restart(at) => asked!(at),
             Self::Reload(at) => asked!(at),
             Self::Reinit(at) => asked!(at),
+            Self::Drain(at) => asked!(at),
+            Self::Undrain(at) => asked!(at),
             Self::Pause(at) => asked!(at, true),
             Self::Resume(at) => asked!(at, false),
             Self::DemoteCluster(at) => asked!(at),

@@ -8,10 +8,11 @@
 //! 5. The loops: leader, reporter, node. systemd is notified when the REST API is open; forming a group may take as
 //!    long as the other nodes need.
 //!
-//! On shutdown the proxies' virtual IP is handed over first. Then the node loop ends, which stops PostgreSQL and lets the leader know. Then
+//! On shutdown under systemd, the member is drained. In any case the proxies' virtual IP is handed over first. Then the node loop ends, which stops PostgreSQL and lets the leader know. Then
 //! Raft leadership is transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
+mod drain;
 #[cfg(test)]
 mod releases_test;
 mod reload;
@@ -477,6 +478,7 @@ async fn live(
         state: state_rx.clone(),
         settings: settings_rx.clone(),
     };
+    let own_requests = cluster_requests.clone();
     let (node_requests, asked) = crate::leader::node_requests::channel();
     peer_service.open(
         group.clone(),
@@ -595,6 +597,7 @@ async fn live(
         report: reporter.report.clone(),
         settings: settings_rx.clone(),
     });
+    let known = facts.subscribe();
     let parts = NodeParts {
         config,
         renewal: renewal.clone(),
@@ -648,9 +651,22 @@ async fn live(
     systemd::ready();
     let (stop, stopped) = oneshot::channel();
     let mut running = node.spawn(driver.run(stopped));
+    let drained = async {
+        let _ = is_signaled.await;
+        if systemd::is_manager() {
+            drain::before_stop(&own_requests, known.latest()).await;
+        }
+    };
+    let follow_drains = async {
+        if let Some(handover) = &mut handover {
+            handover.follow_drains().await;
+        }
+        std::future::pending::<std::convert::Infallible>().await
+    };
     let outcome = tokio::select! {
         outcome = &mut running => outcome,
-        _ = is_signaled => {
+        never = follow_drains => match never {},
+        () = drained => {
             if let Some(handover) = &mut handover {
                 handover.leave_if_replaceable().await;
             }

@@ -15,10 +15,15 @@ const SHORTEST_LIFE: Duration = Duration::from_secs(5);
 /// Delays the exit of a daemon that has failed soon after its start; blocking. The unit restarts the daemon after 0.3 s, so that a crash
 /// causes no failover. A permanent error, such as an invalid node file, would otherwise be logged three times a second.
 pub(crate) fn throttle_restart(started: Moment) {
-    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+    if is_manager() {
         let lived = Duration::from_millis(clock::now().since(started));
         std::thread::sleep(SHORTEST_LIFE.saturating_sub(lived));
     }
+}
+
+/// Whether systemd has started this daemon.
+pub(super) fn is_manager() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
 /// The REST API is open.

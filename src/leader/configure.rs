@@ -6,6 +6,7 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::config;
 use matriarch_core::decide::view::View;
+use matriarch_core::decide::{drain, sync_defaults};
 use matriarch_core::leader::Decision;
 use matriarch_core::procedure::overlap::{Activity, admit};
 use matriarch_core::procedure::site_switch::{self, Permit};
@@ -40,6 +41,11 @@ pub(super) fn configure(
     }
     // The member that has forwarded it may run a release with other limits.
     config::check_request_size(change.as_bytes()).map_err(|why| refusal!(Invalid, "{why}"))?;
+    let change = &if whole {
+        with_drains(change, state)
+    } else {
+        change.to_owned()
+    };
     let Some((text, settings)) = amend(change, whole, state)? else {
         return Ok(Decision::Answer(RequestResult::json(
             ResultCode::Done,
@@ -71,6 +77,11 @@ pub(super) fn configure(
              Hint: keep the key, or use `matriarch backup resume`"
         ));
     }
+    if settings.drained != old.drained {
+        return Err(refusal!(
+            "cannot change drained. Hint: use `matriarch drain` and `matriarch undrain`"
+        ));
+    }
     check_slots(state, &old, &settings)?;
     matriarch_core::decide::sites::check_settings(state, &old, &settings)?;
     config::check_delays(state, delayed, &old, &settings)?;
@@ -87,6 +98,15 @@ pub(super) fn configure(
         _ => {}
     }
     Ok(Decision::Propose(Box::new(act), "configure", reason, response))
+}
+
+/// A whole configuration with the present drains, unless it names any: it may come from a file that knows nothing of them.
+fn with_drains(config: &str, state: &State) -> String {
+    let present = serde_json::from_str::<serde_json::Value>(&state.config).unwrap_or_default();
+    match present.get(drain::KEY) {
+        Some(drained) => sync_defaults::with_default(config.to_owned(), drain::KEY, drained.clone()),
+        None => config.to_owned(),
+    }
 }
 
 /// Refuses a new permanent slot that has the name of another kind of slot.

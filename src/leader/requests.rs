@@ -23,10 +23,11 @@ use matriarch_core::cluster::{
     Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
 };
 use matriarch_core::decide::bootstrap;
+use matriarch_core::decide::drain::Voters;
 use matriarch_core::decide::rules::Verdict;
 use matriarch_core::decide::switchover::CANDIDATE_WAIT_MS;
 use matriarch_core::decide::view::View;
-use matriarch_core::leader::Decision;
+use matriarch_core::leader::{Decision, drain};
 use matriarch_core::procedure::restart_request::Request;
 use matriarch_core::procedure::{self, rolling_restart, upgrade};
 use matriarch_raft::{AskError, Group};
@@ -341,6 +342,15 @@ impl ClusterRequests {
                 let request = Request::read(request, wall_ms)?;
                 with_reports(&|view| Ok(rolling_restart::start(view, members, &request)?.into()))
             }
+            ClusterRequest::Drain(request) => {
+                let status = self.group.status().latest();
+                let voters = Voters {
+                    leader: status.id,
+                    all: status.voters.iter().map(|peer| peer.id).collect(),
+                };
+                with_reports(&|view| drain::begin(view, request, &voters))
+            }
+            ClusterRequest::Undrain(member) => with_reports(&|view| drain::end(view, member)),
             ClusterRequest::ReadRevision => Ok(Decision::Answer(
                 RequestResult::text(ResultCode::Done, "").at(state.revision),
             )),

@@ -201,7 +201,7 @@ pub(super) fn routes(facts: &Facts, announced: Option<&Gate>, max_lag: Option<u6
                     .timeline
                     .is_some_and(|timeline| state.predates_restore(timeline))
         });
-        let is_impaired = aged.report.sheds_readers(&facts.members);
+        let is_impaired = aged.report.sheds_readers(facts);
         !tagged
             && !diverged
             && !is_impaired

@@ -1,4 +1,4 @@
-//! Passes the proxies' virtual IP to another member before this daemon stops.
+//! Passes the proxies' virtual IP to another member before this daemon stops, or when its member is drained.
 //!
 //! ```text
 //!   here:       new connections wait, sessions end | the rest is reset | offered          | removed
@@ -10,10 +10,10 @@ use super::{Hold, warn_of_failed_reset};
 use crate::tcp::{connections, handshakes};
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{Facts, PeerMessage};
-use matriarch_core::decide::vip::successors;
+use matriarch_core::decide::vip::{is_drained, successors};
 use matriarch_proxy::departure::{DEPARTURE_MS, DRAIN_MS};
 use matriarch_raft::Group;
-use matriarch_watch::Latest;
+use matriarch_watch::{Awaited, Latest};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,29 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Gives the address up for good, unless this node has it and no other could take it.
+    /// Does without the address for as long as this member is drained and another can take it. Returns if the facts end.
+    pub async fn follow_drains(&mut self) {
+        let is_drained = |facts: &Option<Arc<Facts>>| facts.as_deref().is_some_and(is_drained);
+        // Clients that log in again should not also wait for the end of the switchover.
+        let is_served = |facts: &Facts| {
+            facts.state.primacy.is_standby() || facts.members.iter().any(|it| it.report.serves)
+        };
+        while self
+            .facts
+            .when(|facts| is_drained(facts) && facts.as_deref().is_some_and(is_served))
+            .await
+            .is_ok()
+        {
+            self.leave().await;
+            if self.facts.when(|facts| !is_drained(facts)).await.is_err() {
+                return;
+            }
+            self.leaving.send_replace(None);
+            self.lease.readmit();
+        }
+    }
+
+    /// Gives the address up, unless this node has it and no other could take it.
     pub async fn leave_if_replaceable(&mut self) {
         let is_holder = self.hold.latest() == Hold::Here;
         if is_holder && self.successors().is_empty() {
@@ -60,7 +82,7 @@ impl Handover {
         }
     }
 
-    /// Gives the address up for good.
+    /// Gives the address up.
     pub async fn leave(&mut self) {
         if self.hold.latest() != Hold::Here || self.lease.is_withdrawn() {
             self.withdraw();

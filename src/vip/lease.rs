@@ -84,9 +84,14 @@ impl VipLease {
         }
     }
 
-    /// Lets the leader give the address to another member at once, and for as long as this daemon runs. The last grant remains.
+    /// Lets the leader give the address to another member at once, until it is readmitted. The last grant remains.
     pub fn withdraw(&self) {
         self.lock().is_withdrawn = true;
+    }
+
+    /// Lets this node have the address again.
+    pub fn readmit(&self) {
+        self.lock().is_withdrawn = false;
     }
 
     /// Whether this node reports that it cannot have the address, even while it has it.

@@ -97,6 +97,44 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
     assert!(log.contains("stopping PostgreSQL first"), "{log}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn under_systemd_a_stop_is_a_drain_that_ends_with_the_next_start() {
+    let mut cluster = TestCluster::new(3, Options::default());
+    for node in &mut cluster.nodes {
+        node.environment.push(("NOTIFY_SOCKET", node.dir.join("notify")));
+        node.start();
+    }
+    let old = cluster.await_converged(STARTUP_S).await;
+    let [other, third] = cluster.others(old)[..] else {
+        unreachable!()
+    };
+    let get = async |cluster: &TestCluster, path| cluster.nodes[third].rest.get(path).await.unwrap().1;
+    for standby in [other, third] {
+        cluster.await_streaming(standby, STARTUP_S).await;
+    }
+    cluster.nodes[old].terminate();
+    cluster.nodes[old].await_exit().await;
+    assert!(!cluster.nodes[old].log().contains("without a complete drain"));
+    let metrics = get(&cluster, "/metrics").await;
+    let drained = format!("member=\"{}\"}} 1", cluster.nodes[old].name);
+    assert!(
+        metrics.contains(&drained) && metrics.contains("window=\"1h\"} 0"),
+        "{metrics}"
+    );
+
+    // The second machine waits for the first.
+    cluster.nodes[other].terminate();
+    let waits = async || cluster.nodes[other].log().contains("cannot spare");
+    cluster.until("the second stop waits", STARTUP_S, waits).await;
+    cluster.sql("CREATE TABLE written ()").await;
+    cluster.nodes[old].start();
+    cluster.nodes[other].await_exit().await;
+    assert!(!cluster.nodes[other].log().contains("without a complete drain"));
+    cluster.nodes[other].start();
+    let has_ended = async || !get(&cluster, "/config").await.contains("drained");
+    cluster.until("the drains end", STARTUP_S, has_ended).await;
+}
+
 #[test]
 fn under_systemd_a_daemon_that_cannot_start_delays_its_exit() {
     let started = matriarch_base::clock::now();

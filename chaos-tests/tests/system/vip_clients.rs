@@ -254,28 +254,31 @@ fn the_clients_of_a_lost_primary_are_woken_over_ipv6_through_strict_firewalls() 
     );
 }
 
+/// Connects for each query until `is_over`; returns the errors.
+async fn visit(application: &Application, is_over: &AtomicBool) -> Vec<String> {
+    let (mut errors, mut longest) = (Vec::new(), 0);
+    while !is_over.load(SeqCst) {
+        let began = boot_ns();
+        let visit = async {
+            application
+                .connect(PROXY_PORT)
+                .await?
+                .batch_execute("SELECT")
+                .await
+        };
+        errors.extend(visit.await.err().map(|why| format!("{why:?}")));
+        longest = longest.max(boot_ns() - began);
+    }
+    eprintln!("the longest visit took {:.2} s", seconds(longest));
+    errors
+}
+
 /// Stops the holder while clients connect for each query. Returns their errors, and those of a session that is not told why it ends.
 async fn stop_the_holder(testbed: &mut Testbed, application: &Application) -> Vec<String> {
     let session = application.session(testbed, PROXY_PORT).await;
     let holder = application.holder(testbed, |_| true).await;
     let is_over = AtomicBool::new(false);
-    let visitor = async || {
-        let (mut errors, mut longest) = (Vec::new(), 0);
-        while !is_over.load(SeqCst) {
-            let began = boot_ns();
-            let visit = async {
-                application
-                    .connect(PROXY_PORT)
-                    .await?
-                    .batch_execute("SELECT")
-                    .await
-            };
-            errors.extend(visit.await.err().map(|why| format!("{why:?}")));
-            longest = longest.max(boot_ns() - began);
-        }
-        eprintln!("the longest visit took {:.2} s", seconds(longest));
-        errors
-    };
+    let visitor = || visit(application, &is_over);
     let worker = async {
         // The statement is complete before the session ends.
         let mut last = Ok(());
@@ -341,6 +344,70 @@ fn a_holder_that_stops_hands_the_address_over_without_failing_a_connection() {
             }
         },
     );
+}
+
+#[test]
+fn machines_are_drained_one_at_a_time_without_failing_a_connection_or_raising_a_condition() {
+    in_testbed(Options::default(), "a drain", Some(Tool::Nft), async |testbed| {
+        let application = start(testbed, V4, "").await;
+        let holder = application.holder(testbed, |_| true).await;
+        let primary = testbed.cluster.await_converged(WAIT_S).await;
+        if primary != holder {
+            testbed.cluster.switch_over(primary, holder).await;
+        }
+        testbed.await_health(WAIT_S).await.unwrap();
+        let [other, third] = testbed.cluster.others(holder)[..] else {
+            unreachable!()
+        };
+        let name = |node: usize| testbed.cluster.nodes[node].name.clone();
+        let (first, second) = (name(holder), name(other));
+        let is_over = AtomicBool::new(false);
+        let operator = async {
+            let printed = testbed.cluster.nodes[third]
+                .command(&format!("drain {first}"))
+                .await;
+            is_over.store(true, SeqCst);
+            printed
+        };
+        let (errors, printed) = tokio::join!(visit(&application, &is_over), operator);
+        assert!(errors.is_empty(), "{errors:?}\n{printed}");
+        let drained = &testbed.cluster.nodes[holder];
+        assert!(!has(testbed, holder, V4), "{printed}");
+        assert_eq!(drained.rest.get("/primary").await.unwrap().0, 503);
+        assert_eq!(drained.rest.get("/replica").await.unwrap().0, 503);
+        let (code, text) = testbed.cluster.nodes[third]
+            .try_command(&format!("drain {second}"))
+            .await;
+        assert!(
+            code == 1 && text.contains(&format!("because {first} is drained")),
+            "{text}"
+        );
+        let (code, text) = testbed.cluster.nodes[third]
+            .try_command("edit-config --force -s drained=null")
+            .await;
+        assert!(code == 1 && text.contains("cannot change drained"), "{text}");
+
+        testbed.cluster.nodes[holder].kill_all();
+        let is_quiet = async || {
+            let (code, text) = testbed.cluster.nodes[third].try_command("status").await;
+            code == 0 && text.contains("| drained  ") && text.contains("would be unavailable")
+        };
+        testbed
+            .cluster
+            .until("a status without conditions", WAIT_S, is_quiet)
+            .await;
+        testbed.cluster.nodes[holder].start();
+        let node = &testbed.cluster.nodes[third];
+        let (next, back) = (format!("drain {second} --wait"), format!("undrain {first}"));
+        tokio::join!(node.command(&next), node.command(&back));
+        // Commits and clients now need the member that has returned.
+        testbed.cluster.nodes[other].kill_all();
+        testbed.cluster.nodes[third]
+            .command(&format!("drain {second}"))
+            .await;
+        testbed.cluster.sql("CREATE TABLE written ()").await;
+        application.connect(PROXY_PORT).await.unwrap();
+    });
 }
 
 #[test]

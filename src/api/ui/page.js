@@ -281,7 +281,9 @@ function topologyBoxes(word) {
     let state = member.role === "witness" && member.state === "running" ? "votes, holds no data" : member.state;
     if (streaming.includes(member)) state = `streaming, lag ${member.lag === null ? "unknown" : bytes(member.lag)}`;
     if (isIdle) state = member.role === "primary" ? "accepts no writes" : "not streaming";
-    const kind = member === leader ? "leader" : isIdle ? "warn" : (moods[member.state] ?? "warn");
+    const isOff = member.is_drained && member.state === "unreachable";
+    if (member.is_drained) state = isOff ? "drained" : `drained, ${state}`;
+    const kind = member === leader ? "leader" : isIdle ? "warn" : (moods[isOff ? "unknown" : member.state] ?? "warn");
     const box = { member, depth, parent, kind, lines: [member.name, roleOf(member, status), state] };
     boxes.push(box);
     if (parent) for (const child of streaming) if (upstream(child) === member) add(child, depth + 1, box);
@@ -548,7 +550,7 @@ function draw() {
   }
 }
 
-function showChanges({ changes = [], events }) {
+function showChanges({ changes = [], omitted_changes: omitted, events }) {
   const when = (entry) => make("div", "quiet", make("time", "", utc(entry.at)), note(`epoch ${entry.epoch}`));
   const value = (term, mood, text) => make("div", "", note(term), make("span", mood, text));
   // The pause is an upper bound, so it is rounded up.
@@ -559,7 +561,8 @@ function showChanges({ changes = [], events }) {
       value("Writes paused", change.pause_ms === null ? "unknown" : "", pause(change.pause_ms)),
       value("Acknowledged commits", ...(change.may_lose_commits ? ["bad", "may have been lost"] : ["good", "none lost"])));
   const none = changes.length === 0 && make("li", "quiet empty", "No change of primary is recorded.");
-  update(at("changes"), none, ...changes.map(record).reverse());
+  const more = omitted > 0 && make("li", "quiet empty", `${omitted} more are not shown; see matriarch history.`);
+  update(at("changes"), none, ...changes.map(record).reverse(), more);
   const event = (entry) => make("li", "", when(entry), make("div", "", make("b", "", entry.rule), note(entry.reason)));
   update(at("history"), ...events.map(event).reverse());
 }

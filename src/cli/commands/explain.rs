@@ -292,8 +292,9 @@ impl Explanation<'_> {
     }
 
     fn changes(&self) -> String {
-        let newest = self.here.changes.iter().rev().take(CHANGES);
-        let mut lines: Vec<String> = newest.map(record).collect();
+        let newest = crate::api::notable(&self.here.changes, CHANGES, |entry| entry.change.is_planned);
+        let mut lines: Vec<String> = newest.rev().map(record).collect();
+        let shown = lines.len();
         // The bootstrap has no record, and neither has what version 0.9.0 has applied.
         let first = self.here.changes.first().map_or(u64::MAX, |entry| entry.epoch);
         let earlier = self.here.events.iter().rev().filter(|event| event.epoch < first);
@@ -302,7 +303,10 @@ impl Explanation<'_> {
                 .filter(|event| first == u64::MAX || event.member.is_some())
                 .map(change),
         );
-        lines.truncate(CHANGES);
+        lines.truncate(CHANGES.max(shown));
+        if let omitted @ 1.. = self.here.omitted_changes + self.here.changes.len() - shown {
+            lines.push(format!("({omitted} more are not shown; see `matriarch history`)"));
+        }
         if lines.is_empty() {
             return String::new();
         }

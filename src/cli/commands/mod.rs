@@ -11,6 +11,7 @@ pub(super) mod check_start;
 mod check_tls;
 pub(super) mod demo;
 pub(super) mod demote_cluster;
+pub(super) mod drain;
 pub(super) mod drill;
 pub(super) mod dsn;
 pub(super) mod edit_config;

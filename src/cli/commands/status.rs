@@ -115,7 +115,11 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         .map(|condition| condition.code.as_str())
         .collect();
     codes.dedup();
-    let verdict = if codes.is_empty() && health.durability.status == Severity::Warning {
+    let drained = health.members.iter().filter(|it| it.is_drained);
+    let drained = Vec::from_iter(drained.map(|it| it.name.as_str())).join(", ");
+    let verdict = if codes.is_empty() && !drained.is_empty() {
+        format!(" works without {drained} (drained)")
+    } else if codes.is_empty() && health.durability.status == Severity::Warning {
         format!(" is healthy; {}", health.durability.summary)
     } else if codes.is_empty() {
         " is healthy".to_owned()
@@ -296,7 +300,12 @@ fn row(member: &MemberHealth) -> Vec<String> {
             .loss_is_survived
             .map(|is| if is { "yes" } else { "no" }.to_owned()),
     ];
-    let always = [member.name.to_string(), member.role.clone(), member.state.clone()];
+    let state = match member.state.as_str() {
+        "unreachable" if member.is_drained => "drained".to_owned(),
+        state if member.is_drained => format!("drained, {state}"),
+        state => state.to_owned(),
+    };
+    let always = [member.name.to_string(), member.role.clone(), state];
     always
         .into_iter()
         .chain(known.map(Option::unwrap_or_default))

@@ -143,6 +143,9 @@ impl Members<'_> {
         if flag(self.cluster, "pause") {
             text_below.push_str(" Maintenance mode: on\n");
         }
+        for name in array(self.cluster, "drained").iter().filter_map(Value::as_str) {
+            text_below.push_str(&format!(" Drained: {name}\n"));
+        }
         if let Some(planned) = self.cluster.get("scheduled_switchover") {
             let first = " Switchover scheduled at: ";
             text_below.push_str(&format!("{first}{}\n", text(planned, "at")));

@@ -42,7 +42,10 @@ impl Leveled for Command {
 
 impl Leveled for ClusterRequest {
     fn level(&self) -> u16 {
-        FIRST_LEVEL
+        match self {
+            Self::Drain(_) | Self::Undrain(_) => 2,
+            _ => FIRST_LEVEL,
+        }
     }
 }
 

@@ -85,13 +85,13 @@ pub use report::{
     ReportResponse, Role, STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
 };
 pub use request::{
-    ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest, SwitchoverRequest,
-    UpgradeRequest,
+    ClusterRequest, DrainRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest,
+    SwitchoverRequest, UpgradeRequest,
 };
 pub use self_test::{FAILED_MS, LASTING_MS, SelfTests, Test, TestProblem};
 pub use settings::{
-    CopyCommand, CrossSite, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,
-    StandbyCluster, SyncMode,
+    CopyCommand, CrossSite, Drain, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared,
+    SlotPattern, StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;
 pub use slot_names::{ARCHIVE_SLOT, is_internal_slot, is_reserved_slot, name_conflict, slot_name};

@@ -308,6 +308,8 @@ pub struct ServerMeasurements {
     pub xid_age: u64,
     /// How long a commit has been seen waiting for standbys or for the disk, milliseconds.
     pub commit_wait_ms: u64,
+    /// The age of the oldest transaction of a client, milliseconds.
+    pub oldest_transaction_ms: u64,
     /// How long replay has been seen at the same position although more WAL was received, milliseconds.
     pub replay_stalled_ms: u64,
     /// How long a standby leader has received no WAL although the upstream server has more, milliseconds.

@@ -64,6 +64,21 @@ pub enum ClusterRequest {
     },
     /// Cancels the procedure with this id.
     CancelProcedure(Revision),
+    /// Drains a member, or tells how far that is.
+    Drain(DrainRequest),
+    /// Ends the drain of the member with this name, or tells why it is not redundant yet.
+    Undrain(String),
+}
+
+/// A request to drain a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainRequest {
+    /// Its name.
+    pub member: String,
+    /// For how long after the beginning of the drain its long transactions are awaited, milliseconds.
+    pub grace_ms: u64,
+    /// The run of its daemon, if that asks because it stops.
+    pub until_restart_of: Option<u64>,
 }
 
 /// A request that concerns another cluster.

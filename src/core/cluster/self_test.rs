@@ -170,8 +170,10 @@ impl Report {
         })
     }
 
-    /// Whether a standby should get no new readers, because they would wait, read ever older rows, or meet damaged data.
-    pub fn sheds_readers(&self, members: &[super::AgedReport]) -> bool {
+    /// Whether a standby should get no new readers, because they would wait, read ever older rows, meet damaged data, or be cut off.
+    pub fn sheds_readers(&self, facts: &super::Facts) -> bool {
+        let members = &facts.members;
+        let is_drained = facts.settings.drained.contains_key(self.member());
         let recent = members
             .iter()
             .filter(|aged| aged.age_ms < super::Facts::SILENT_MS);
@@ -180,15 +182,14 @@ impl Report {
             measured.is_some_and(|all| all.scrub.as_ref().is_some_and(|it| it.damage.is_none()))
         };
         let is_damaged = self.monitoring.has_damaged_data() && recent.clone().any(is_intact);
-        self.postgres
-            .as_ref()
-            .is_some_and(|postgres| postgres.is_isolated || (postgres.is_standby() && is_damaged))
-            || self
-                .gives_way(
-                    &[Test::DataDisk, Test::Login],
-                    LASTING_MS,
-                    recent.map(|aged| &aged.report),
-                )
-                .is_some()
+        self.postgres.as_ref().is_some_and(|postgres| {
+            postgres.is_isolated || (postgres.is_standby() && (is_damaged || is_drained))
+        }) || self
+            .gives_way(
+                &[Test::DataDisk, Test::Login],
+                LASTING_MS,
+                recent.map(|aged| &aged.report),
+            )
+            .is_some()
     }
 }

@@ -1,9 +1,28 @@
 //! The dynamic configuration, parsed and checked: `GET /config` with defaults filled in and units converted.
 
+use super::ids::MemberName;
 use super::member::Endpoint;
 use super::settings_table::settings_table;
 use crate::section::section_struct;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// An entry of `drained`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
+    /// When it began, milliseconds since 1970.
+    pub since_ms: u64,
+    /// The run of the daemon that has drained its member in order to stop. The next run ends the drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until_restart_of: Option<String>,
+}
+
+impl Drain {
+    /// A run as text, because not every reader of JSON keeps all 64 bits of a number.
+    pub fn run_name(run: u64) -> String {
+        format!("run-{run:x}")
+    }
+}
 
 /// Whether commits wait for standbys (`synchronous_mode`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -98,6 +98,10 @@ macro_rules! settings_table {
                 write. bootstrap.from_backup and `promote-cluster --detach` set it, and only `matriarch backup resume` removes it."]
             backup_suspended: Option<String> = reader.nonblank(key);
 
+            ["drained", Any, Optional("{node2: {since_ms: 1800000000000}}"), "The members that are out of service for maintenance. \
+                Only `matriarch drain`, `matriarch undrain` and a daemon that systemd stops change it."]
+            drained: BTreeMap<MemberName, Drain> = drained(reader, key);
+
             ["isolated", Flag, Optional("true"), "Whether PostgreSQL starts without background workers, such as job schedulers, \
                 and the scripts and recovery_conf of the dynamic configuration are ignored. bootstrap.from_backup sets it, \
                 and `matriarch backup resume` removes it. A change requires a restart."]

@@ -203,6 +203,7 @@ impl BackupConfig {
     pub fn suspend(&self, config: &str) -> Option<String> {
         let mut keys: serde_json::Map<String, serde_json::Value> = serde_json::from_str(config).ok()?;
         keys.remove("pause");
+        keys.remove("drained");
         keys.remove("backup_detached");
         keys.insert("backup_suspended".to_owned(), self.identity(Repo::First).into());
         Some(serde_json::Value::Object(keys).to_string())

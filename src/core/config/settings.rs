@@ -11,8 +11,8 @@ use super::units;
 use super::value::{Node, Place, Value};
 use crate::cluster::settings_table::settings_table;
 use crate::cluster::{
-    CrossSite, PermanentSlot, PostgresSettings, Settings, Shared, SlotPattern, StandbyCluster, SyncMode,
-    waits_for_standbys,
+    CrossSite, Drain, MemberName, PermanentSlot, PostgresSettings, Settings, Shared, SlotPattern,
+    StandbyCluster, SyncMode, waits_for_standbys,
 };
 use crate::decide::lease::ttl_floor_ms;
 use crate::section::section_reader;
@@ -130,6 +130,16 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     }
     check_synchronous(reader, &settings);
     settings
+}
+
+fn drained(reader: &mut Reader, key: &str) -> BTreeMap<MemberName, Drain> {
+    let Some(node) = reader.node(key) else {
+        return BTreeMap::new();
+    };
+    serde_json::from_value(node.json()).unwrap_or_else(|_| {
+        reader.problem(key, "is invalid. Hint: remove it, and use `matriarch drain`");
+        BTreeMap::new()
+    })
 }
 
 fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {

@@ -11,7 +11,7 @@ use super::differences;
 use super::view::View;
 use crate::cluster::{
     Assessment, Capability, Code, FAILED_MS, Finding, Fitness, Measurements, MemberName, Moment,
-    PostgresState, Report, Severity, State, Test,
+    PostgresState, Report, Settings, Severity, State, Test,
 };
 
 /// What follows from a failure, least first. Each includes those before it.
@@ -101,6 +101,7 @@ impl<'a> Baseline<'a> {
 /// The evidence about all members.
 pub struct Capabilities<'a> {
     state: &'a State,
+    settings: &'a Settings,
     primary: Option<Baseline<'a>>,
     /// The reports of the members that are not silent.
     recent: Vec<&'a Report>,
@@ -110,11 +111,13 @@ impl<'a> Capabilities<'a> {
     /// `recent` are the reports of the members that are not silent.
     pub fn new(
         state: &'a State,
+        settings: &'a Settings,
         primary: Option<Baseline<'a>>,
         recent: impl IntoIterator<Item = &'a Report>,
     ) -> Self {
         Self {
             state,
+            settings,
             primary,
             recent: recent.into_iter().collect(),
         }
@@ -132,7 +135,12 @@ impl<'a> Capabilities<'a> {
             None => Baseline::of(&received.report),
         });
         let recent = view.reports.keys().filter_map(|name| view.fresh(name));
-        Self::new(view.state, primary, recent.map(|received| &received.report))
+        Self::new(
+            view.state,
+            view.settings,
+            primary,
+            recent.map(|received| &received.report),
+        )
     }
 
     /// The failures of a member, the most serious first. A missing measurement is none.
@@ -150,10 +158,20 @@ impl<'a> Capabilities<'a> {
         found
     }
 
-    /// The most serious failure of a member that has at least this effect.
+    /// The most serious failure of a member that has at least this effect. A drain is no failure, but has an effect too.
     pub fn worst(&self, report: &Report, least: Effect) -> Option<Defect> {
-        let mut all = self.defects(report).into_iter();
-        all.find(|defect| defect.effect >= least)
+        let drained = || {
+            Defect::new(
+                Capability::Serve,
+                Effect::RefuseSwitchover,
+                None,
+                "it is drained".to_owned(),
+            )
+        };
+        let drain = self.settings.drained.contains_key(report.member()).then(drained);
+        let all = self.defects(report).into_iter().chain(drain);
+        all.filter(|defect| defect.effect >= least)
+            .min_by_key(|defect| std::cmp::Reverse(defect.rank()))
     }
 
     /// Whether a standby acknowledges commits only while the others are too few.

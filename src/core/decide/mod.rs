@@ -12,6 +12,7 @@ pub mod candidate;
 pub mod capabilities;
 mod collation;
 mod differences;
+pub mod drain;
 pub mod duty;
 pub mod fence;
 mod followers;

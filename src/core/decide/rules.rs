@@ -11,7 +11,7 @@ use super::candidate::{Candidate, candidates, check_inherited, named, preference
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
-    archive, bootstrap, collation, fence, followers, impaired, pause, redo, sites, standby_cluster,
+    archive, bootstrap, collation, drain, fence, followers, impaired, pause, redo, sites, standby_cluster,
     switchover, sync, upkeep, wal_check,
 };
 use crate::cluster::{
@@ -294,6 +294,18 @@ pub const RULES: &[Rule] = &[
         description: "The WAL archive holds another server's timeline with the primary's timeline ID: switch over to start a \
             new timeline.",
         evaluate: archive::collision,
+        kind: RuleKind::Ordinary,
+    },
+    Rule {
+        name: "drain-ended",
+        description: "A member that was drained for the stop of its daemon has returned, or a drained member was removed: end the drain.",
+        evaluate: drain::end,
+        kind: RuleKind::Ordinary,
+    },
+    Rule {
+        name: "drain-primary",
+        description: "The primary is drained: switch over.",
+        evaluate: drain::move_primary,
         kind: RuleKind::Ordinary,
     },
     Rule {

@@ -305,6 +305,7 @@ impl Scenario {
                     at_ms: 0,
                 });
             }
+            "config" => value.clone_into(&mut self.state.config),
             _ => panic!("cluster: {key}"),
         }
     }
@@ -317,6 +318,13 @@ impl Scenario {
             "ttl_ms" => self.settings.ttl_ms = number(value),
             "maximum_ttl_ms" => self.settings.maximum_ttl_ms = number(value),
             "primary_hang_timeout_ms" => self.settings.primary_hang_timeout_ms = number(value),
+            "drained" | "stopped" => {
+                let drain = crate::cluster::Drain {
+                    since_ms: 0,
+                    until_restart_of: (key == "stopped").then(|| crate::cluster::Drain::run_name(7)),
+                };
+                self.settings.drained.insert(value.into(), drain);
+            }
             "failsafe_mode" => self.settings.failsafe_mode = true,
             "use_pg_rewind" => self.settings.postgresql.use_pg_rewind = true,
             "keep_on_rewind_failure" => self.settings.postgresql.remove_on_rewind_failure = Some(false),

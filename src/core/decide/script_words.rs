@@ -88,6 +88,11 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             measurements.installed_majors =
                 Some(value.split(',').map(|major| major.parse().unwrap()).collect());
         }
+        "run" => report.run = number(value),
+        "transaction" => {
+            let all = std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
+            all.server.get_or_insert_default().oldest_transaction_ms = number(value);
+        }
         "passes" => report.self_tests = crate::cluster::SelfTests::default(),
         "vip" => {
             report.monitoring.vip = Some(([10, 0, 0, 9].into(), false));

@@ -15,6 +15,8 @@ const WITH_PRIMARY_MS: u64 = 10_000;
 const WITH_STANDBYS_MS: u64 = 75;
 /// The additional cost of one that would be lost together with the proxies' virtual IP.
 const WITH_VIP_MS: u64 = 50;
+/// That of a drained one.
+const DRAINED_MS: u64 = 50_000;
 /// The cost of a voter that cannot do a leader's work, which outweighs all others.
 pub(crate) const IMPAIRED_MS: u64 = 100_000;
 /// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
@@ -121,7 +123,11 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
             _ => 0,
         };
         let vip_ms = WITH_VIP_MS * u64::from(received.report.vip_status == VipStatus::Holding);
-        Some((info.raft_id, reached.get(&info.raft_id)? + risk_ms + vip_ms))
+        let drained_ms = DRAINED_MS * u64::from(view.settings.drained.contains_key(&info.name));
+        Some((
+            info.raft_id,
+            reached.get(&info.raft_id)? + risk_ms + vip_ms + drained_ms,
+        ))
     };
     view.state
         .members

@@ -153,6 +153,11 @@ pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
     propose(Act::AddQuorum { quorum: Some(wanted) }, reason)
 }
 
+/// Whether the set is about to be changed.
+pub(super) fn is_changing(view: &View<'_>) -> bool {
+    changed(view).is_some()
+}
+
 /// An addition to the reason for a quorum that does not meet `synchronous_cross_site`; empty otherwise.
 pub(super) fn weakening(view: &View<'_>, quorum: &Quorum) -> &'static str {
     if view.settings.crosses_sites() && !sites::crosses(view.state, quorum) {

@@ -115,7 +115,7 @@ pub fn outage_without(
         .values()
         .copied()
         .filter(|report| !lost.contains(&report.member()));
-    let capabilities = Capabilities::new(before, primary.and_then(Baseline::of), remaining);
+    let capabilities = Capabilities::new(before, settings, primary.and_then(Baseline::of), remaining);
     let defect = next.and_then(|name| capabilities.worst(reports.get(name)?, Effect::Avoid));
     if let Some((name, defect)) = next.zip(defect) {
         return Some(format!("{name} would be promoted, but {}", defect.text));

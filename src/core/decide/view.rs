@@ -360,3 +360,21 @@ pub fn follows(report: &Report, epoch: Epoch, position: Option<Lsn>, limit: u64)
     };
     postgres.role == Role::Replica && postgres.streamed_in == Some(epoch) && caught_up
 }
+
+/// Whether a member is the primary and serves, or follows it.
+pub fn is_healthy(view: &View<'_>, report: &Report) -> bool {
+    match view.state.primacy.held() {
+        Some((holder, epoch)) if holder == report.member() => {
+            view.leads(report, epoch) && (report.serves || view.state.primacy.is_standby())
+        }
+        Some((_, epoch)) => streams(report, epoch) || restores(report) || is_delayed(report),
+        None => false,
+    }
+}
+
+/// Whether this is a running standby with `recovery_min_apply_delay`. After a restart or a switchover, it streams again only after that
+/// delay.
+fn is_delayed(report: &Report) -> bool {
+    let runs = |it: &PostgresReport| it.role == Role::Replica && it.state == PostgresState::Running;
+    report.monitoring.delays_replay() && report.postgres.as_ref().is_some_and(runs)
+}

@@ -8,7 +8,7 @@
 use super::lease;
 use super::view::ReceivedReport;
 use crate::cluster::{
-    AgedReport, MemberName, Moment, Monitoring, PgbouncerStatus, Report, Settings, Test, VipStatus,
+    AgedReport, Facts, MemberName, Moment, Monitoring, PgbouncerStatus, Report, Settings, Test, VipStatus,
 };
 use std::collections::BTreeMap;
 
@@ -53,6 +53,18 @@ pub fn is_impaired(own: &Report, members: &[AgedReport], settings: &Settings) ->
             .is_some()
     };
     gives_way(Test::ClientLink) || gives_way(Test::RaftDisk)
+}
+
+/// Whether a member leaves the address to the others because it is drained. A primary switches over first, which no session notices.
+pub fn is_drained(facts: &Facts) -> bool {
+    let is_primary = facts
+        .state
+        .primacy
+        .last()
+        .is_some_and(|(primary, _)| *primary == facts.me);
+    facts.settings.drained.contains_key(&facts.me)
+        && !is_primary
+        && successors(&facts.me, &facts.members).next().is_some()
 }
 
 /// Whether a member could take the address, and none has it. A new leader would begin the wait for the former holder again.

@@ -101,8 +101,12 @@ pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Ou
     {
         by_reason.entry(why).or_default().push(name.as_str());
     }
-    // A single node promises no failover, and a pause has its own condition.
-    if state.members.len() > 1 && !state.pause.is_unbounded() {
+    // A single node promises no failover, a pause has its own condition, and a drain is the operator's choice.
+    let is_drained = state
+        .members
+        .keys()
+        .any(|name| super::drained::is_excused(evidence, name));
+    if state.members.len() > 1 && !state.pause.is_unbounded() && !is_drained {
         found.extend(by_reason.into_iter().map(|(why, names)| {
             Condition::new(
                 Code::NoFailureTolerance,
@@ -150,6 +154,7 @@ pub(super) fn predict_time(
     }
     let successors = evidence
         .standbys()
+        .filter(|(report, _)| !super::drained::is_excused(evidence, report.member()))
         .filter(|(report, _)| state.member(report.member()).is_some_and(is_promotable));
     let backlogs =
         successors.filter_map(|(report, postgres)| Some((report.member(), redo::backlog(postgres)?)));

@@ -6,6 +6,7 @@
 mod backup;
 mod capabilities;
 mod contact;
+mod drained;
 mod durability;
 mod failover;
 mod other_clusters;
@@ -99,6 +100,12 @@ pub struct MemberHealth {
     pub role: String,
     /// The state as in `matriarch list`.
     pub state: String,
+    /// Whether it is drained.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
+    /// Whether its conditions are left out for that reason.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_excused: bool,
     /// Bytes of the primary's WAL that it has not replayed.
     pub lag: Option<u64>,
     /// The round-trip time to the primary, milliseconds.
@@ -165,6 +172,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         found.extend(own.into_iter().map(|condition| condition.on(name)));
     }
     writes::check_poolers(&evidence, &mut found);
+    drained::check(&evidence, &mut found);
     let outages = failover::predict(&evidence, &mut found);
     let (failover_ms, failover_time) = failover::predict_time(&evidence, &mut found).unzip();
     found.sort_by_key(|condition| (Reverse(condition.severity), condition.code));
@@ -202,6 +210,14 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     if durability.status == Severity::Ok && durability::is_unreplicated(&evidence) {
         durability.status = Severity::Warning;
     }
+    // Neither is a drain, which leaves the cluster without a spare.
+    let mut failover = answer(Topic::Failover, failover::summary(&outages, doubt));
+    if failover.status == Severity::Ok
+        && outages.values().any(Option::is_some)
+        && !facts.settings.drained.is_empty()
+    {
+        failover.status = Severity::Warning;
+    }
     let members = facts.state.members.keys();
     Health {
         scope: facts.scope.clone(),
@@ -210,7 +226,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         is_current: evidence.is_current,
         is_standby_cluster: facts.state.primacy.is_standby(),
         writes: answer(Topic::Writes, writes::summary(&evidence, &found)),
-        failover: answer(Topic::Failover, failover::summary(&outages, doubt)),
+        failover,
         durability,
         resources: answer(Topic::Resources, resources::summary(&found)),
         failover_ms: failover_ms.flatten(),
@@ -262,7 +278,12 @@ impl<'a> Evidence<'a> {
 
     fn capabilities(&self) -> Capabilities<'a> {
         let primary = self.leader().and_then(Baseline::of);
-        Capabilities::new(&self.facts.state, primary, self.reports.values().copied())
+        Capabilities::new(
+            &self.facts.state,
+            &self.facts.settings,
+            primary,
+            self.reports.values().copied(),
+        )
     }
 
     /// The age of a member's report, milliseconds.
@@ -359,6 +380,8 @@ impl<'a> Evidence<'a> {
             name: name.clone(),
             role: role.to_owned(),
             state: word.to_owned(),
+            is_drained: self.facts.settings.drained.contains_key(name),
+            is_excused: drained::is_excused(self, name),
             lag: replayed
                 .zip(self.position())
                 .map(|(replayed, end)| replayed.behind(end))

@@ -48,6 +48,17 @@ fn store(facts: &mut Facts, config: &str) {
     Arc::make_mut(&mut facts.state).config = config.to_owned();
 }
 
+/// Drains the last member some minutes ago, and turns it off.
+fn drain(facts: &mut Facts, minutes: u64, is_stop: bool) {
+    let drain = crate::cluster::Drain {
+        since_ms: facts.last_seen_s * 1_000 - minutes * 60_000,
+        until_restart_of: is_stop.then(String::new),
+    };
+    Arc::make_mut(&mut facts.settings).drained.insert(name(2), drain);
+    leave_quorum(facts, 2);
+    Arc::make_mut(&mut facts.members)[2].age_ms = 60_000;
+}
+
 fn leave_quorum(facts: &mut Facts, node: usize) {
     Arc::make_mut(&mut facts.state).sync.quorums[0]
         .members
@@ -309,6 +320,14 @@ const SITUATIONS: &[Situation] = {
         ("a standby's data is damaged", Warning, |f| measured(f, 1).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
         ("the primary's data is damaged", Critical, |f| measured(f, 0).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
         ("data without checksums", Ok, |f| measured(f, 1).scrub.get_or_insert_default().obstacle = Some("no data checksums".to_owned())),
+        ("a drained member is off", Ok, |f| drain(f, 59, false)),
+        ("a drain is forgotten", Warning, |f| drain(f, 60, false)),
+        ("a machine reboots", Ok, |f| drain(f, 14, true)),
+        ("it does not return", Warning, |f| drain(f, 15, true)),
+        ("another member fails during a drain", Warning, |f| {
+            drain(f, 1, false);
+            postgres(f, 1).state = PostgresState::Crashed;
+        }),
         ("a standby without a carrier does not reach the virtual IP", Warning, |f| {
             for n in 0..3 { report(f, n).monitoring.vip = Some(([10, 0, 0, 9].into(), n == 0)); }
             measured(f, 2).vip_failure = Some(crate::cluster::VipFailure { holder: name(0), ports: [5432].into(), ..Default::default() });

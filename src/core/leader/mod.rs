@@ -7,6 +7,7 @@
 //! It uses no clock, socket or task. `leader/driver.rs` and the simulator carry out its actions.
 
 mod decision;
+pub mod drain;
 mod log_throttle;
 pub mod membership;
 mod reachability;

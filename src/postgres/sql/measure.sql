@@ -4,6 +4,8 @@ WITH activity AS (SELECT * FROM pg_stat_activity WHERE backend_type = 'client ba
 SELECT json_build_object(
   'connections', json_build_object('used', (SELECT count(*) FROM activity), 'limit', greatest(0, current_setting('max_connections')::int
     - current_setting('superuser_reserved_connections')::int - coalesce(current_setting('reserved_connections', true)::int, 0))),
+  'oldest_transaction_ms', (SELECT greatest(0, 1000 * extract(epoch FROM now() - min(xact_start)))::bigint FROM activity
+    WHERE application_name NOT IN ('matriarch', 'matriarch proxy')),
   'wal_senders', json_build_object('used', (SELECT count(*) FROM pg_stat_replication), 'limit', current_setting('max_wal_senders')::int),
   'slots', json_build_object('used', (SELECT count(*) FROM pg_replication_slots), 'limit', current_setting('max_replication_slots')::int),
   'xid_age', (SELECT greatest(0, max(age(datfrozenxid)), max(mxid_age(datminmxid))) FROM pg_database WHERE datconnlimit <> -2),

@@ -16,15 +16,14 @@ use super::overlap::{Activity, admit};
 use super::restart_request::Request;
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, list, refuse_in_pause, standbys};
 use crate::cluster::{
-    Act, Code, MemberName, PostgresReport, PostgresState, ProcedureOutcome, Refusal, Report, RestartPhase,
-    Revision, Role, RollingRestart, State, Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
+    Act, Code, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
+    Switchover, SwitchoverUnderWay, Work, refusal,
 };
 use crate::decide::capabilities::Capabilities;
-use crate::decide::sites::is_local_standby;
+use crate::decide::drain::should_acknowledge;
 use crate::decide::slots::is_promotable;
 use crate::decide::switchover::{choose_candidate, knows_slots, preparation};
-use crate::decide::sync::may_acknowledge;
-use crate::decide::view::{View, restores, streams};
+use crate::decide::view::{View, is_healthy};
 use crate::text::Message;
 
 /// Time for a member to stop, start and stream again, seconds: it may have much WAL to replay.
@@ -272,6 +271,12 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
 
 /// Checks that a restart does not stop the only standby that is left working.
 fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
+    if let Some(name) = view.settings.drained.keys().next() {
+        return Err(refusal!(
+            NotYet,
+            "{name} is drained. Hint: run `matriarch undrain` first"
+        ));
+    }
     let works = |name: &&MemberName| {
         view.fresh(name)
             .is_some_and(|received| is_healthy(view, &received.report))
@@ -474,7 +479,6 @@ fn summary(restart: &RollingRestart) -> String {
 /// next standby is down.
 fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), Waiting> {
     let state = evidence.view.state;
-    let is_quorum = evidence.view.settings.synchronous_mode == SyncMode::Quorum && state.sync.is_on();
     let members = restart
         .restarted
         .iter()
@@ -482,13 +486,9 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
         .chain(state.primacy.holder());
     for name in members.filter(|name| !state.is_removed(name)) {
         let report = healthy(evidence, name)?;
-        let should_count = is_quorum
-            && Some(name) != state.primacy.holder()
-            && state.member(name).is_some_and(may_acknowledge)
-            && !Capabilities::of(evidence.view).is_avoided(report)
-            && !is_delayed(report)
-            && !is_local_standby(state, evidence.view.settings, name);
-        if should_count && !state.sync.acknowledges(name, report.info.incarnation) {
+        if should_acknowledge(evidence.view, report)
+            && !state.sync.acknowledges(name, report.info.incarnation)
+        {
             return Err(Waiting(format!("{name} is not a synchronous standby yet")));
         }
         // A proxy that was down before does not prevent the restart that may repair it.
@@ -503,23 +503,6 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
 fn healthy<'a>(evidence: &'a Evidence<'_>, name: &MemberName) -> Result<&'a Report, Waiting> {
     let report = Some(evidence.report(name)?).filter(|report| is_healthy(evidence.view, report));
     report.ok_or_else(|| Waiting(format!("{name} is not running or not streaming")))
-}
-
-fn is_healthy(view: &View<'_>, report: &Report) -> bool {
-    match view.state.primacy.held() {
-        Some((holder, epoch)) if holder == report.member() => {
-            view.leads(report, epoch) && (report.serves || view.state.primacy.is_standby())
-        }
-        Some((_, epoch)) => streams(report, epoch) || restores(report) || is_delayed(report),
-        None => false,
-    }
-}
-
-/// Whether this is a running standby with `recovery_min_apply_delay`. After a restart or a switchover, it streams again only after that
-/// delay.
-fn is_delayed(report: &Report) -> bool {
-    let runs = |it: &PostgresReport| it.role == Role::Replica && it.state == PostgresState::Running;
-    report.monitoring.delays_replay() && report.postgres.as_ref().is_some_and(runs)
 }
 
 fn start_time(report: &Report) -> Option<&String> {
