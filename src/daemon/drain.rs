@@ -27,15 +27,14 @@ pub(super) async fn before_stop(requests: &ClusterRequests, facts: Option<Arc<Fa
     });
     let mut last = String::new();
     let drain = async {
-        let mut has_waited = false;
+        let mut progress_at = None;
         loop {
             let done = requests.ask(request.clone()).await;
             let is_new = std::mem::replace(&mut last, done.text) != last;
             match done.status {
                 ResultCode::Done => return true,
-                ResultCode::Accepted | ResultCode::NotYet => has_waited = true,
-                // The drain itself moves the Raft leader.
-                ResultCode::Unavailable | ResultCode::Unknown | ResultCode::Conflict if has_waited => {}
+                ResultCode::Accepted | ResultCode::NotYet => progress_at = Some(clock::now()),
+                _ if progress_at.is_some_and(|at| clock::now().since(at) < DrainRequest::PATIENCE_MS) => {}
                 _ => return false,
             }
             if is_new {

@@ -204,8 +204,12 @@ impl Inbox for PeerService {
                 }
                 Ok(PeerMessage::Request(request)) => {
                     let reply = self.execute(&request).await;
-                    if let (PeerReply::Done(done), false) = (&reply, *request == ClusterRequest::ReadRevision)
-                    {
+                    // These are repeated several times in a second, and the rule logs what they change.
+                    let is_polled = matches!(
+                        *request,
+                        ClusterRequest::ReadRevision | ClusterRequest::Drain(_) | ClusterRequest::Undrain(_)
+                    );
+                    if let (PeerReply::Done(done), false) = (&reply, is_polled) {
                         tracing::info!(
                             "request forwarded by {}: {}: {}",
                             from.name,

@@ -6,7 +6,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::ResultCode;
+use matriarch_core::cluster::{DrainRequest, ResultCode};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,22 +73,26 @@ impl Undrain {
         .to_json();
         let request = ApiRequest::change(method, "/drain", Some(&body));
         let began = clock::now();
-        let (mut last, mut has_begun) = (String::new(), false);
+        let (mut last, mut progress_at) = (String::new(), None);
         loop {
             let (status, text) = match cluster.send_any(None, &request).await {
                 Ok(reply) => (reply.outcome.unwrap_or(ResultCode::Invalid), reply.text),
-                Err(why) if has_begun || waits => (ResultCode::Unknown, why.to_string()),
+                Err(why) if progress_at.is_some() || waits => (ResultCode::Unknown, why.to_string()),
                 Err(why) => return Err(why),
             };
-            has_begun |= status == ResultCode::Accepted;
+            if status == ResultCode::Accepted {
+                progress_at = Some(clock::now());
+            }
+            let is_under_way =
+                progress_at.is_some_and(|at| clock::now().since(at) < DrainRequest::PATIENCE_MS);
             let is_final = matches!(status, ResultCode::Invalid | ResultCode::NotFound);
             if status == ResultCode::Done {
                 console.say(&format!("Success: {text}"))?;
                 return Ok(CommandStatus::Success);
             }
             let is_late = clock::now().since(began) / 1_000 >= self.timeout;
-            if is_final || is_late || !(has_begun || waits) {
-                let note = match (has_begun, grace_s) {
+            if is_final || is_late || !(is_under_way || waits) {
+                let note = match (progress_at.is_some(), grace_s) {
                     (true, Some(_)) => format!(
                         "; {name} stays drained until `matriarch undrain`, but must not be turned off yet"
                     ),

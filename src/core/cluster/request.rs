@@ -81,6 +81,12 @@ pub struct DrainRequest {
     pub until_restart_of: Option<u64>,
 }
 
+impl DrainRequest {
+    /// For how long a client repeats the request after its last progress, whatever the answer, milliseconds. The drain itself moves the
+    /// Raft leader, and a busy member can seem unreachable.
+    pub const PATIENCE_MS: u64 = 10_000;
+}
+
 /// A request that concerns another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {

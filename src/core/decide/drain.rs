@@ -91,10 +91,10 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
     let names = || others().map(|it| &it.info.name);
     let is_behind =
         |name: &&MemberName| report(name).is_some_and(|it| it.postgres.is_some() && !is_healthy(view, it));
-    if let Some(other) = names().find(|other| drained.contains_key(other)) {
-        Err(refusal!(NotYet, "{text}, because {other} is drained"))
-    } else if let Some(other) = names().find(|other| report(other).is_none()) {
+    if let Some(other) = lost_member(view, name) {
         Err(refusal!(NotPossible, "{text}, because {other} is unreachable"))
+    } else if let Some(other) = names().find(|other| drained.contains_key(other)) {
+        Err(refusal!(NotYet, "{text}, because {other} is drained"))
     } else if let Some(other) = names().find(is_behind) {
         Err(refusal!(
             NotYet,
@@ -105,6 +105,14 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
     } else {
         Err(refusal!(NotPossible, "{text}"))
     }
+}
+
+/// Another member that is unreachable, and not drained.
+pub fn lost_member<'a>(view: &View<'a>, name: &MemberName) -> Option<&'a MemberName> {
+    let is_expected =
+        |other: &MemberName| !view.settings.drained.contains_key(other) && !view.state.is_removed(other);
+    let mut members = view.state.members.keys();
+    members.find(|other| *other != name && is_expected(other) && view.fresh(other).is_none())
 }
 
 /// What a drained member has yet to give up. Its transactions are awaited until `grace_ms` after the drain began.

@@ -120,8 +120,11 @@ pub fn outage_without(
     if let Some((name, defect)) = next.zip(defect) {
         return Some(format!("{name} would be promoted, but {}", defect.text));
     }
-    // A delayed standby follows a new primary only after its delay.
-    let follows = |name: &&MemberName| !reports.get(name).is_some_and(|it| it.monitoring.delays_replay());
+    // A standby follows a new primary only after it has replayed the WAL of the former one.
+    let is_held = |it: &&Report| {
+        it.monitoring.delays_replay() || it.postgres.as_ref().is_some_and(|it| it.replay_paused)
+    };
+    let follows = |name: &&MemberName| !reports.get(name).is_some_and(is_held);
     let is_late = |quorum: &Quorum| quorum.members.keys().filter(follows).count() < quorum.count as usize;
     let is_blocked = state.sync.current().is_some_and(|quorum| {
         quorum.is_blocked() || (next.is_some() && settings.synchronous_mode_strict && is_late(quorum))

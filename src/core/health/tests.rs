@@ -320,6 +320,10 @@ const SITUATIONS: &[Situation] = {
         ("a standby's data is damaged", Warning, |f| measured(f, 1).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
         ("the primary's data is damaged", Critical, |f| measured(f, 0).scrub.get_or_insert_default().damage = Some("base/5/16384".to_owned())),
         ("data without checksums", Ok, |f| measured(f, 1).scrub.get_or_insert_default().obstacle = Some("no data checksums".to_owned())),
+        ("in strict mode, a standby whose replay is paused would not follow a new primary", Warning, |f| {
+            Arc::make_mut(&mut f.settings).synchronous_mode_strict = true;
+            postgres(f, 2).replay_paused = true;
+        }),
         ("a drained member is off", Ok, |f| drain(f, 59, false)),
         ("a drain is forgotten", Warning, |f| drain(f, 60, false)),
         ("a machine reboots", Ok, |f| drain(f, 14, true)),

@@ -21,16 +21,21 @@ pub fn begin(view: &View<'_>, request: &DrainRequest, voters: &Voters) -> Result
     let is_recorded =
         |drain: &Drain| drain.until_restart_of.is_none() || drain.until_restart_of == wanted.until_restart_of;
     let is_begun = view.settings.drained.get(name).is_some_and(is_recorded);
-    if is_begun && let Some(step) = drain::remaining(view, name, voters, request.grace_ms) {
-        return Ok(answer(ResultCode::Accepted, step));
+    let step = is_begun
+        .then(|| drain::remaining(view, name, voters, request.grace_ms))
+        .flatten();
+    // During its own steps, the cluster can spare no member for a moment.
+    if step.is_none() || drain::lost_member(view, name).is_some() {
+        drain::check_spare(view, name, voters)?;
     }
-    // Also at the end, because another member may have failed meanwhile.
-    drain::check_spare(view, name, voters)?;
     if is_begun {
-        return Ok(answer(
-            ResultCode::Done,
-            format!("{name} is drained, and can be turned off"),
-        ));
+        return Ok(match step {
+            Some(step) => answer(ResultCode::Accepted, step),
+            None => answer(
+                ResultCode::Done,
+                format!("{name} is drained, and can be turned off"),
+            ),
+        });
     }
     if view.state.pause.is_on() {
         return Err(refusal!(
@@ -117,6 +122,7 @@ mod tests {
         settings: drained=c; sync: quorum=1/b | stop c | done: c is drained, and can be turned off
         settings: drained=c; sync: quorum=1/b; c: transaction=2000 | drain c | accepted: waiting for its long transactions
         settings: drained=c; sync: quorum=1/b; b: age=5000 | drain c | not-possible: the cluster cannot spare c: the remaining voters would not be a majority, because b is unreachable
+        settings: drained=b; c: age=5000 | drain b | not-possible: the cluster cannot spare b: the remaining voters would not be a majority, because c is unreachable
         settings: stopped=c; sync: quorum=1/b | drain c | an operator drained c
         | stop c | c is drained, because its daemon stops
         settings: drained=c | undrain c | an operator ended the drain of c
