@@ -241,8 +241,10 @@ async fn major_upgrade_cutover_and_rollback() {
         "--force",
     ];
     let (code, text) = matriarch(&lower).await;
+    // A member that has one of the upgrade's slots refuses it before the Raft leader does.
+    let reasons = ["wal_level must remain logical", "logical replication slot"];
     assert!(
-        code != 0 && text.contains("wal_level must remain logical"),
+        code != 0 && reasons.iter().any(|why| text.contains(why)),
         "{text}"
     );
     // A daemon that is stopped leaves no server behind.
