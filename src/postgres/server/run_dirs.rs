@@ -3,6 +3,9 @@
 use crate::conf::syntax;
 use crate::datadir::access::may;
 use crate::{PostgresError, Postmaster, files};
+use jiff::Timestamp;
+use jiff::fmt::strtime::{BrokenDownTime, Config, PosixCustom};
+use jiff::tz::TimeZone;
 use matriarch_core::config::boolean;
 use nix::unistd::AccessFlags;
 use std::collections::BTreeMap;
@@ -84,8 +87,8 @@ impl Postmaster {
         let mut log = None;
         if is_on("logging_collector") {
             let dir = data_dir.join(value(LOGS).unwrap_or_else(|| "log".to_owned()));
-            let name =
-                value("log_filename").and_then(|name| log_name(&name, value("log_timezone").as_deref()));
+            let zone = value("log_timezone").unwrap_or_else(|| "UTC".to_owned());
+            let name = value("log_filename").and_then(|name| log_name(&name, &zone, Timestamp::now()));
             log = name.map(|name| dir.join(name));
             dirs.push((LOGS, dir));
         }
@@ -136,10 +139,18 @@ impl Postmaster {
     }
 }
 
-/// The name of the log file that a server would open now. The default name has the seconds in it, so that is a new file.
-fn log_name(pattern: &str, zone: Option<&str>) -> Option<String> {
-    let now = jiff::Timestamp::now().in_tz(zone.unwrap_or("UTC")).ok()?;
-    jiff::fmt::strtime::format(pattern, &now).ok()
+/// The name of the log file that a server would open at that time. The default name has the seconds in it, so that is a new file.
+fn log_name(pattern: &str, zone: &str, now: Timestamp) -> Option<String> {
+    // PostgreSQL also accepts a POSIX rule, and does not require its abbreviation.
+    let zone = match zone {
+        "localtime" => TimeZone::try_system(),
+        _ => TimeZone::get(zone)
+            .or_else(|_| TimeZone::posix(zone))
+            .or_else(|_| TimeZone::posix(&format!("UTC{zone}"))),
+    };
+    let config = Config::new().custom(PosixCustom::new()).lenient(true);
+    let time = BrokenDownTime::from(&now.to_zoned_datetime(zone.ok()?));
+    time.to_string_with_config(&config, pattern).ok()
 }
 
 /// Whether root may create this directory of a parameter.
@@ -172,6 +183,14 @@ fn wanted(name: &str, value: &str) -> Vec<(PathBuf, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_log_file_is_named_in_any_kind_of_time_zone() {
+        let now = "2027-01-10T01:00:00Z".parse().unwrap();
+        for zone in ["America/Sao_Paulo", "<-03>3", "UTC+3", "+03"] {
+            assert_eq!(log_name("%a-%H.log", zone, now).unwrap(), "Sat-22.log", "{zone}");
+        }
+    }
 
     #[test]
     fn directories_that_a_start_needs() {
