@@ -5,7 +5,7 @@ use matriarch_chaos::damage::{self, Dice, TABLE};
 use matriarch_chaos::{Node, STARTUP_S, TestCluster, generated, plain};
 use serde_json::{Value, json};
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::task::LocalSet;
@@ -297,19 +297,66 @@ async fn damage_that_a_base_backup_overlooks_is_found() {
     };
     let node = &cluster.nodes[cluster.others(primary)[0]];
     let scrub = format!("--scrub {}", node.name);
-    node.postgres.sql("CHECKPOINT").await.unwrap();
+    // The server would overwrite the damage in the newest page of pg_xact.
+    let fill_page = "DO $$ BEGIN FOR n IN 1..33000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$";
+    cluster.sql(fill_page).await;
+    cluster.sql("COMMIT PREPARED 'open'").await;
+    for _ in 0..8 {
+        cluster
+            .sql(
+                "BEGIN; SELECT 1 FROM locked FOR SHARE; SAVEPOINT s; SELECT 1 FROM locked FOR UPDATE; COMMIT",
+            )
+            .await;
+    }
+    cluster.sql("CHECKPOINT").await;
+    let redo = "SELECT redo_lsn FROM pg_control_checkpoint()";
+    let latest = cluster.sql(redo).await;
+    for standby in cluster.others(primary) {
+        let has_restartpoint = async || {
+            let postgres = &cluster.nodes[standby].postgres;
+            postgres.sql("CHECKPOINT").await.unwrap();
+            postgres.sql(redo).await.unwrap() == latest
+        };
+        cluster.until("a restartpoint", RETURN_S, has_restartpoint).await;
+    }
     let name = format!("SELECT pg_relation_filepath('{TABLE}')");
     let name = node.postgres.sql(&name).await.unwrap();
     let table = node.data_dir().join(&name);
-    let intact = fs::read(&table).unwrap();
-    for first_sector in [0, 0x55] {
-        let mut bytes = intact.clone();
-        bytes[8_192..][..512].fill(first_sector);
-        fs::write(&table, bytes).unwrap();
-        let (code, text) = command(&cluster, &format!("rehearse {scrub}")).await;
-        assert!(code != 0 && text.contains(&name), "{text}");
+    // Each has a file, an offset, and the bytes to write there; without any, the file ends there.
+    let (transactions, multixacts) = ("pg_xact/0000", "pg_multixact/offsets/0000");
+    let rounds: [&[(&str, u64, &[u8])]; 4] = [
+        &[(&name, 8_192, &[0; 512])],
+        &[(&name, 8_192, &[0x55; 512])],
+        &[(&name, 8_192, &[0; 8_192]), (transactions, 512, &[0; 512])],
+        &[
+            (&name, 3 * 8_192, &[]),
+            (transactions, 100, &[0x56]),
+            (multixacts, 8, &[9]),
+        ],
+    ];
+    for damages in rounds {
+        let mut repairs = Vec::new();
+        for (name, at, bytes) in damages {
+            let path = node.data_dir().join(name);
+            let mut intact = fs::read(&path).unwrap().split_off(*at as usize);
+            let file = fs::File::options().write(true).open(path).unwrap();
+            if bytes.is_empty() {
+                file.set_len(*at).unwrap();
+            } else {
+                intact.truncate(bytes.len());
+                file.write_all_at(bytes, *at).unwrap();
+            }
+            repairs.push(move || file.write_all_at(&intact, *at).unwrap());
+        }
+        // The sound members compare their copies with this one too.
+        let (code, text) = command(&cluster, "rehearse --scrub").await;
+        assert!(
+            code != 0 && damages.iter().all(|(name, ..)| text.contains(name)),
+            "{text}"
+        );
+        assert_eq!(text.matches("[data-damaged]").count(), 1, "{text}");
+        repairs.iter().for_each(|repair| repair());
     }
-    fs::write(&table, intact).unwrap();
     let renamed = table.with_extension("bak");
     fs::hard_link(&table, &renamed).unwrap();
     await_rehearsal(&cluster, &scrub, 1, "no member could be cloned").await;

@@ -235,6 +235,8 @@ struct Input {
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
+    /// The servers that have the same history as this one, and do not delay their replay.
+    copies: Vec<Endpoint>,
     silent: Vec<orphans::Silent>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
@@ -279,10 +281,19 @@ impl Input {
             .clone()
             .find(|aged| Some(aged.report.member()) == state.primacy.holder());
         let archiving = primary.and_then(|aged| aged.report.monitoring.archiving());
+        let is_holder = |name: &MemberName| state.primacy.holder() == Some(name);
+        let is_in_line = is_holder(&observed.config.name) || probe.is_some_and(|it| it.is_streaming());
+        let copies = others.clone().filter_map(|aged| {
+            let (name, postgres) = (aged.report.member(), aged.report.postgres.as_ref()?);
+            let follows =
+                postgres.is_streaming() && !postgres.replay_paused && !aged.report.monitoring.delays_replay();
+            let is_copy =
+                is_in_line && postgres.state == PostgresState::Running && (is_holder(name) || follows);
+            is_copy.then_some(state.member(name)?.info.postgres.clone()?)
+        });
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
-            let is_source =
-                is_promotable(member) || observed.state.primacy.holder() == Some(&member.info.name);
+            let is_source = is_promotable(member) || is_holder(&member.info.name);
             let runs = aged.report.postgres.as_ref()?.state == PostgresState::Running;
             (is_source && runs && !observed.config.tags.nostream)
                 .then_some((member.info.name.clone(), member.info.postgres.clone()?))
@@ -316,6 +327,7 @@ impl Input {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
+            copies: copies.collect(),
             silent: orphans::Silent::all(observed),
             vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),

@@ -127,10 +127,16 @@ impl Check for Scrubs {
             let postgres = ops.postgres.clone();
             let session = ops.session.clone();
             let own = section.connect.clone();
+            let others = if ops.effective(&input.settings).use_pg_rewind {
+                input.copies.clone()
+            } else {
+                Vec::new()
+            };
             let rate = input.settings.scrub_max_rate;
             let is_urgent = is_requested || record.is_suspect();
             tracing::info!("verifying the checksums of all pages");
-            let scrub = async move { Box::pin(postgres.scrub(&session, &own, rate, is_urgent)).await };
+            let scrub =
+                async move { Box::pin(postgres.scrub(&session, &own, &others, rate, is_urgent)).await };
             self.running = Some(tokio::spawn(scrub).into());
             self.began_at = Some(clock::now());
             self.answered = input.requests.scrub;

@@ -5,7 +5,7 @@
 //! | [`side_dirs`] | where every other data directory is, what it is for, and which ones exist |
 //! | [`contents`], [`control`] | what the node's own holds |
 //! | [`new_data`], [`initdb`], [`base_backup`], [`copy_command`], [`recovery`], [`rewind`] | fill or rewrite it, and sync the result |
-//! | [`access`], [`scrub`], [`pages`] | whether it is usable and intact |
+//! | [`access`], [`scrub`], [`pages`], [`other_copies`], [`status_logs`] | whether it is usable and intact |
 //! | [`node_files`] | the files in it that neither a clone nor a rewind may replace |
 //! | [`own_logs`] | the server's log files in it, across a rewind |
 //! | [`external_dirs`] | its tablespaces and WAL directory |
@@ -26,6 +26,7 @@ pub(super) mod initdb;
 pub(super) mod new_data;
 pub(super) mod node_files;
 pub(super) mod old_data;
+mod other_copies;
 mod own_logs;
 mod pages;
 pub(super) mod recovery;
@@ -33,3 +34,4 @@ pub(super) mod restore_dir;
 pub(super) mod rewind;
 pub(super) mod scrub;
 pub(super) mod side_dirs;
+mod status_logs;

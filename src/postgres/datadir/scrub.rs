@@ -19,9 +19,16 @@ const RATES_KB: (u64, u64) = (32, 1 << 20);
 const MAX_FILES: usize = 100;
 
 impl Postgres {
-    /// Verifies the pages of this node's server, which is at `own`. `rate` is in bytes per second. Unless it `is_urgent`, it waits for a
-    /// spread checkpoint.
-    pub async fn scrub(&self, session: &Session, own: &Endpoint, rate: u64, is_urgent: bool) -> ScrubOutcome {
+    /// Verifies the pages of this node's server, which is at `own`, and compares it with the servers at `others`, which have the same
+    /// history. `rate` is in bytes per second. Unless it `is_urgent`, it waits for a spread checkpoint.
+    pub async fn scrub(
+        &self,
+        session: &Session,
+        own: &Endpoint,
+        others: &[Endpoint],
+        rate: u64,
+        is_urgent: bool,
+    ) -> ScrubOutcome {
         let program = Program::long("pg_basebackup")
             .waiting_up_to(SPREAD_CHECKPOINT)
             .env("PGOPTIONS", Rights::Ordinary.options(None));
@@ -48,11 +55,13 @@ impl Postgres {
             }
         };
         match self.binaries().watch(program, |_| (), read).await {
-            Ok(outcome) if outcome.success => match Box::pin(self.overlooked_damage(session, rate)).await {
-                Ok(files) if files.is_empty() => ScrubOutcome::Intact,
-                Ok(files) => ScrubOutcome::Failed(files.into_iter().take(MAX_FILES).collect()),
-                Err(why) => ScrubOutcome::Interrupted(why.to_string()),
-            },
+            Ok(outcome) if outcome.success => {
+                match Box::pin(self.overlooked_damage(session, others, rate)).await {
+                    Ok(files) if files.is_empty() => ScrubOutcome::Intact,
+                    Ok(files) => ScrubOutcome::Failed(files.into_iter().take(MAX_FILES).collect()),
+                    Err(why) => ScrubOutcome::Interrupted(why.to_string()),
+                }
+            }
             Ok(outcome) if outcome.last_lines.contains("checksum error occurred") || !named.is_empty() => {
                 ScrubOutcome::Failed(named)
             }

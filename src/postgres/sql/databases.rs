@@ -10,6 +10,7 @@ use super::values;
 use crate::{PostgresError, Session};
 use matriarch_core::cluster::Collations;
 use matriarch_core::text::{one_line, shortened};
+use postgres_protocol::escape::escape_literal;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
@@ -73,9 +74,10 @@ FROM (SELECT DISTINCT replace(library, '$libdir/', '') AS name FROM (
 WHERE current_setting('dynamic_library_path') ~ '^([^:]*/matriarch_hold[.]d:)?[$]libdir$'
   AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
 
-/// For the next relations after the OID `{after}`: the last OID, and the files that do not exist.
-const MISSING_FILES: &str = "
-SELECT json_build_array(max(oid::int8), coalesce(json_agg(path) FILTER (WHERE path IS NOT NULL AND pg_stat_file(path, true) IS NULL), '[]'))
+/// For the next relations after the OID `{after}`: the last OID, and the first files that do not exist or are in the list `{incomplete}`.
+const DAMAGED_FILES: &str = "
+SELECT json_build_array(max(oid::int8), coalesce(json_agg(path) FILTER (WHERE path IS NOT NULL
+  AND (pg_stat_file(path, true) IS NULL OR path = ANY (ARRAY[{incomplete}]::text[]))), '[]'))
 FROM (SELECT oid, pg_relation_filepath(oid) AS path FROM pg_class WHERE oid > '{after}' AND relpersistence = 'p' ORDER BY oid LIMIT 1000) AS part";
 
 /// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
@@ -189,14 +191,19 @@ impl Session {
         with_timeout("the login", TIMEOUT, log_in).await
     }
 
-    /// Some of the files of logged relations that do not exist, relative to the data directory.
-    pub(crate) async fn missing_relation_files(&self) -> Result<BTreeSet<String>, PostgresError> {
+    /// Some of the first files of logged relations that do not exist or are among `incomplete`, relative to the data directory.
+    pub(crate) async fn damaged_relation_files(
+        &self,
+        incomplete: &BTreeSet<&str>,
+    ) -> Result<BTreeSet<String>, PostgresError> {
+        let list = Vec::from_iter(incomplete.iter().map(|file| escape_literal(file))).join(", ");
+        let sql = DAMAGED_FILES.replace("{incomplete}", &list);
         for database in self.all_databases().await? {
             let Some(version) = self.version_of(&database).await? else {
                 continue;
             };
-            match Box::pin(self.missing_files_of(&database)).await {
-                Ok(missing) if missing.is_empty() => {}
+            match Box::pin(self.damaged_files_of(&database, &sql)).await {
+                Ok(damaged) if damaged.is_empty() => {}
                 _ if self.version_of(&database).await? != Some(version) => {}
                 found => return found,
             }
@@ -204,16 +211,20 @@ impl Session {
         Ok(BTreeSet::new())
     }
 
-    async fn missing_files_of(&self, database: &OpenDatabase) -> Result<BTreeSet<String>, PostgresError> {
+    async fn damaged_files_of(
+        &self,
+        database: &OpenDatabase,
+        sql: &str,
+    ) -> Result<BTreeSet<String>, PostgresError> {
         let live = self.open(database).await?;
-        let (mut last, mut missing) = (Some(0_u32), BTreeSet::new());
+        let (mut last, mut damaged) = (Some(0_u32), BTreeSet::new());
         while let Some(after) = last
-            && missing.is_empty()
+            && damaged.is_empty()
         {
-            let sql = as_bytes(&MISSING_FILES.replace("{after}", &after.to_string()));
-            (last, missing) = read(&live, "list the files of its relations", &sql).await?;
+            let sql = as_bytes(&sql.replacen("{after}", &after.to_string(), 1));
+            (last, damaged) = read(&live, "list the files of its relations", &sql).await?;
         }
-        Ok(missing)
+        Ok(damaged)
     }
 
     async fn inspect(

@@ -1,4 +1,4 @@
-//! Asks a server of another cluster for its role, position and timeline history.
+//! Asks another server for its role, position, timeline history and files.
 //!
 //! psql makes the replication connection, so that it is authenticated and encrypted exactly like the WAL stream.
 
@@ -9,10 +9,13 @@ use crate::{Postgres, PostgresError};
 use matriarch_base::sql::Rights;
 use matriarch_core::cluster::{ClusterInfo, Endpoint, RewindSource, Timeline, WalEnd};
 use matriarch_core::decide::remote::RemoteServer;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 /// Deadline of one connection with its commands.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// The same for one that reads files.
+const READ_DEADLINE: Duration = Duration::from_secs(120);
 
 /// Why a rehearsed connection to another server has failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -179,6 +182,24 @@ impl Postgres {
         self.lines_of(program).await.map(drop).map_err(PeerFailure::from)
     }
 
+    /// Runs a query for one JSON value on the server at `endpoint`, as the rewind role, which may read its files.
+    pub(crate) async fn read_remote<T: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint,
+        sql: &str,
+    ) -> Result<T, PostgresError> {
+        let program =
+            self.setup()
+                .with_connection(psql_within(READ_DEADLINE, &[sql]), "-d", Remote::Rewind, endpoint);
+        let value = async {
+            serde_json::from_str(&self.lines_of(program).await?.concat())
+                .map_err(|why| unexpected(&[why.to_string()]))
+        };
+        value
+            .await
+            .map_err(|why| Program::failed("the comparison with another copy", why.to_string()))
+    }
+
     /// Creates a physical replication slot on the server at `endpoint`; returns `false` if it exists already.
     ///
     /// # Errors
@@ -225,7 +246,11 @@ impl Postgres {
 }
 
 fn psql(commands: &[&str]) -> Program {
-    let program = Program::new("psql", DEADLINE)
+    psql_within(DEADLINE, commands)
+}
+
+fn psql_within(deadline: Duration, commands: &[&str]) -> Program {
+    let program = Program::new("psql", deadline)
         .args(["-XAtw", "-v", "ON_ERROR_STOP=1"])
         .env("PGOPTIONS", Rights::Ordinary.options(None));
     commands
