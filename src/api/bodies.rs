@@ -87,6 +87,8 @@ pub(crate) struct DrainBody {
     /// Seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) grace: Option<u64>,
+    /// Only asks for the progress of an accepted request.
+    pub(crate) follow: bool,
 }
 
 impl DrainBody {
@@ -102,6 +104,7 @@ impl RequestBody for DrainBody {
                 .contains_key("grace")
                 .then(|| number(body, "grace"))
                 .transpose()?,
+            follow: is_true(body, "follow"),
         })
     }
 }

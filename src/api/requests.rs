@@ -153,15 +153,20 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             }))
         }),
         ("POST", "drain") => (Required, |body| {
-            let DrainBody { name, grace } = DrainBody::read(body)?;
+            let DrainBody { name, grace, follow } = DrainBody::read(body)?;
             Ok(Cluster(ClusterRequest::Drain(DrainRequest {
                 member: name,
                 grace_ms: grace.unwrap_or(DrainBody::GRACE_S).saturating_mul(1_000),
                 until_restart_of: None,
+                is_follow_up: follow,
             })))
         }),
         ("DELETE", "drain") => (Required, |body| {
-            Ok(Cluster(ClusterRequest::Undrain(DrainBody::read(body)?.name)))
+            let DrainBody { name, follow, .. } = DrainBody::read(body)?;
+            Ok(Cluster(ClusterRequest::Undrain {
+                member: name,
+                is_follow_up: follow,
+            }))
         }),
         ("POST", "failsafe") => (Required, |body| {
             Ok(Node(NodeRequest::KeepPrimary {

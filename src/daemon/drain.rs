@@ -24,6 +24,7 @@ pub(super) async fn before_stop(requests: &ClusterRequests, facts: Option<Arc<Fa
         member: facts.me.to_string(),
         grace_ms: GRACE_MS,
         until_restart_of: Some(facts.report.run),
+        is_follow_up: false,
     });
     let mut last = String::new();
     let drain = async {

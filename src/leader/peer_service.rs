@@ -207,7 +207,9 @@ impl Inbox for PeerService {
                     // These are repeated several times in a second, and the rule logs what they change.
                     let is_polled = matches!(
                         *request,
-                        ClusterRequest::ReadRevision | ClusterRequest::Drain(_) | ClusterRequest::Undrain(_)
+                        ClusterRequest::ReadRevision
+                            | ClusterRequest::Drain(_)
+                            | ClusterRequest::Undrain { .. }
                     );
                     if let (PeerReply::Done(done), false) = (&reply, is_polled) {
                         tracing::info!(

@@ -350,7 +350,9 @@ impl ClusterRequests {
                 };
                 with_reports(&|view| drain::begin(view, request, &voters))
             }
-            ClusterRequest::Undrain(member) => with_reports(&|view| drain::end(view, member)),
+            ClusterRequest::Undrain { member, is_follow_up } => {
+                with_reports(&|view| drain::end(view, member, *is_follow_up))
+            }
             ClusterRequest::ReadRevision => Ok(Decision::Answer(
                 RequestResult::text(ResultCode::Done, "").at(state.revision),
             )),

@@ -66,15 +66,16 @@ impl Undrain {
     ) -> Result<CommandStatus, CliError> {
         let cluster = Cluster::find(target, None, console).await?;
         let name = &self.member;
-        let body = DrainBody {
-            name: name.clone(),
-            grace: grace_s,
-        }
-        .to_json();
-        let request = ApiRequest::change(method, "/drain", Some(&body));
         let began = clock::now();
         let (mut last, mut progress_at) = (String::new(), None);
         loop {
+            let body = DrainBody {
+                name: name.clone(),
+                grace: grace_s,
+                follow: progress_at.is_some(),
+            }
+            .to_json();
+            let request = ApiRequest::change(method.clone(), "/drain", Some(&body));
             let (status, text) = match cluster.send_any(None, &request).await {
                 Ok(reply) => (reply.outcome.unwrap_or(ResultCode::Invalid), reply.text),
                 Err(why) if progress_at.is_some() || waits => (ResultCode::Unknown, why.to_string()),
@@ -92,14 +93,15 @@ impl Undrain {
             }
             let is_late = clock::now().since(began) / 1_000 >= self.timeout;
             if is_final || is_late || !(is_under_way || waits) {
-                let note = match (progress_at.is_some(), grace_s) {
+                let note = match (progress_at.is_some() && !is_final, grace_s) {
                     (true, Some(_)) => format!(
                         "; {name} stays drained until `matriarch undrain`, but must not be turned off yet"
                     ),
                     (true, None) => format!("; {name} is not drained, but the cluster cannot rely on it yet"),
                     (false, _) => String::new(),
                 };
-                console.say(&format!("Failed: {text}{note}"))?;
+                let late = if is_late { "timed out: " } else { "" };
+                console.say(&format!("Failed: {late}{text}{note}"))?;
                 return Ok(if status == ResultCode::Unknown {
                     CommandStatus::Unknown
                 } else {

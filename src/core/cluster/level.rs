@@ -43,7 +43,7 @@ impl Leveled for Command {
 impl Leveled for ClusterRequest {
     fn level(&self) -> u16 {
         match self {
-            Self::Drain(_) | Self::Undrain(_) => 2,
+            Self::Drain(_) | Self::Undrain { .. } => 2,
             _ => FIRST_LEVEL,
         }
     }

@@ -66,8 +66,13 @@ pub enum ClusterRequest {
     CancelProcedure(Revision),
     /// Drains a member, or tells how far that is.
     Drain(DrainRequest),
-    /// Ends the drain of the member with this name, or tells why it is not redundant yet.
-    Undrain(String),
+    /// Ends the drain of a member, or tells why it is not redundant yet.
+    Undrain {
+        /// Its name.
+        member: String,
+        /// As in [`DrainRequest`].
+        is_follow_up: bool,
+    },
 }
 
 /// A request to drain a member.
@@ -79,6 +84,8 @@ pub struct DrainRequest {
     pub grace_ms: u64,
     /// The run of its daemon, if that asks because it stops.
     pub until_restart_of: Option<u64>,
+    /// The request was accepted before, and only asks for the progress. It must not undo what another client has done since.
+    pub is_follow_up: bool,
 }
 
 impl DrainRequest {

@@ -8,7 +8,7 @@
 //!
 //! **Safety.** A drain only changes preferences. The primary moves by an ordinary switchover, and the member is elected if no other can be.
 
-use super::capabilities::Capabilities;
+use super::capabilities::{Capabilities, Effect};
 use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites::is_local_standby;
 use super::switchover::{self, choose_candidate};
@@ -148,11 +148,16 @@ pub fn remaining(view: &View<'_>, name: &MemberName, voters: &Voters, grace_ms: 
     if voters.leader == member.info.raft_id {
         return Some("transferring Raft leadership".to_owned());
     }
-    let server = report.monitoring.measurements.as_ref()?.server.as_ref()?;
+    let measured = report.monitoring.measurements.as_ref();
+    let has_long_transaction = match measured.and_then(|it| it.server.as_ref()) {
+        Some(server) => server.oldest_transaction_ms >= LONG_TRANSACTION_MS,
+        // It may have one.
+        None => report.postgres.as_ref().is_some_and(|it| it.is_standby()),
+    };
     let drained_ms = view
         .wall_ms
         .saturating_sub(view.settings.drained.get(name)?.since_ms);
-    let is_awaited = server.oldest_transaction_ms >= LONG_TRANSACTION_MS && drained_ms < grace_ms;
+    let is_awaited = has_long_transaction && drained_ms < grace_ms;
     is_awaited.then(|| "waiting for its long transactions".to_owned())
 }
 
@@ -178,6 +183,9 @@ pub fn why_not_redundant(view: &View<'_>, name: &MemberName) -> Option<String> {
     }
     if let Fitness::Unfit(why) = &member.fitness {
         return Some(why.clone());
+    }
+    if let Some(defect) = Capabilities::of(view).worst(report, Effect::Avoid) {
+        return Some(defect.text);
     }
     let is_missing =
         should_acknowledge(view, report) && !state.sync.acknowledges(name, report.info.incarnation);

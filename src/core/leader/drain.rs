@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// Begins the drain, or tells how far it is.
 ///
 /// # Errors
-/// The member is unknown, or the cluster cannot spare it.
+/// The member or the drain is unknown, or the cluster cannot spare the member.
 pub fn begin(view: &View<'_>, request: &DrainRequest, voters: &Voters) -> Result<Decision, Refusal> {
     let name = &known(view, &request.member)?;
     let wanted = Drain {
@@ -21,6 +21,9 @@ pub fn begin(view: &View<'_>, request: &DrainRequest, voters: &Voters) -> Result
     let is_recorded =
         |drain: &Drain| drain.until_restart_of.is_none() || drain.until_restart_of == wanted.until_restart_of;
     let is_begun = view.settings.drained.get(name).is_some_and(is_recorded);
+    if request.is_follow_up && !is_begun {
+        return Err(refusal!(NotFound, "the drain of {name} was ended meanwhile"));
+    }
     let step = is_begun
         .then(|| drain::remaining(view, name, voters, request.grace_ms))
         .flatten();
@@ -56,11 +59,14 @@ pub fn begin(view: &View<'_>, request: &DrainRequest, voters: &Voters) -> Result
 /// Ends the drain, or tells why the member is not redundant yet.
 ///
 /// # Errors
-/// The member is unknown.
-pub fn end(view: &View<'_>, member: &str) -> Result<Decision, Refusal> {
+/// The member is unknown, or was drained again.
+pub fn end(view: &View<'_>, member: &str, is_follow_up: bool) -> Result<Decision, Refusal> {
     let name = &known(view, member)?;
     let mut drained = view.settings.drained.clone();
     if drained.remove(name).is_some() {
+        if is_follow_up {
+            return Err(refusal!(NotFound, "{name} was drained again meanwhile"));
+        }
         let reason = format!("an operator ended the drain of {name}");
         return change(view, &drained, reason, "the drain has ended");
     }
@@ -106,7 +112,7 @@ mod tests {
     use super::*;
     use crate::decide::script::Scenario;
 
-    /// Each line has the statements of a scenario, a request, and the answer. The member b leads the Raft group.
+    /// Each line has the statements of a scenario, a request, and the answer. The member b leads the Raft group. `?` marks a follow-up.
     const CASES: &str = "
         | drain c | an operator drained c
         | drain a | an operator drained a
@@ -118,8 +124,9 @@ mod tests {
         settings: drained=a | drain a | accepted: switching over to b
         settings: drained=c | drain c | accepted: changing the synchronous set
         settings: drained=b; sync: quorum=1/c | drain b | accepted: transferring Raft leadership
-        settings: drained=c; sync: quorum=1/b | drain c | done: c is drained, and can be turned off
-        settings: drained=c; sync: quorum=1/b | stop c | done: c is drained, and can be turned off
+        settings: drained=c; sync: quorum=1/b | drain c | accepted: waiting for its long transactions
+        settings: drained=c; sync: quorum=1/b; c: transaction=0 | drain c | done: c is drained, and can be turned off
+        settings: drained=c; sync: quorum=1/b; c: transaction=0 | stop c | done: c is drained, and can be turned off
         settings: drained=c; sync: quorum=1/b; c: transaction=2000 | drain c | accepted: waiting for its long transactions
         settings: drained=c; sync: quorum=1/b; b: age=5000 | drain c | not-possible: the cluster cannot spare c: the remaining voters would not be a majority, because b is unreachable
         settings: drained=b; c: age=5000 | drain b | not-possible: the cluster cannot spare b: the remaining voters would not be a majority, because c is unreachable
@@ -128,6 +135,9 @@ mod tests {
         settings: drained=c | undrain c | an operator ended the drain of c
         c: age=5000 | undrain c | accepted: it is unreachable
         sync: quorum=1/b | undrain c | accepted: it is not a synchronous standby yet
+        | drain? c | not-found: the drain of c was ended meanwhile
+        settings: drained=c | undrain? c | not-found: c was drained again meanwhile
+        sync: quorum=1/b; c: defect=pages | undrain c | accepted: its data is damaged: base/5/16384
         | undrain c | done: c is back in service";
 
     #[test]
@@ -144,7 +154,9 @@ mod tests {
                 assert!(scenario.apply_line(line).is_none(), "{line}");
             }
             let (verb, member) = request.split_once(' ').unwrap();
+            let is_follow_up = verb.ends_with('?');
             let request = DrainRequest {
+                is_follow_up,
                 member: member.to_owned(),
                 grace_ms: u64::MAX,
                 until_restart_of: (verb == "stop").then_some(7),
@@ -154,8 +166,8 @@ mod tests {
                 all: vec![1, 2, 3],
             };
             let view = scenario.view();
-            let decision = if verb == "undrain" {
-                end(&view, member)
+            let decision = if verb.starts_with("undrain") {
+                end(&view, member, is_follow_up)
             } else {
                 begin(&view, &request, &voters)
             };
