@@ -39,6 +39,27 @@ impl Drop for Stall<'_> {
     }
 }
 
+/// The number of the device that is mounted there, as `major:minor`.
+pub(crate) fn device_number(mounted: &Path) -> std::io::Result<String> {
+    use nix::sys::stat::{major, minor};
+    let device = std::os::unix::fs::MetadataExt::dev(&mounted.metadata()?);
+    Ok(format!("{}:{}", major(device), minor(device)))
+}
+
+/// With control groups of version 1: the file that limits the writes to each device, for all processes of this program's group.
+pub(crate) fn shared_limits() -> Option<PathBuf> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let (_, own) = groups.lines().find_map(|line| line.split_once(":blkio:"))?;
+    Some(format!("/sys/fs/cgroup/blkio{own}/blkio.throttle.write_iops_device").into())
+}
+
+/// A loop device keeps the limit that a test has set before it was killed.
+pub(crate) fn remove_limit(mounted: &Path) {
+    if let Some((file, device)) = shared_limits().zip(device_number(mounted).ok()) {
+        let _ = std::fs::write(file, format!("{device} 0"));
+    }
+}
+
 impl Disk {
     /// Creates and mounts a disk of `mib` MiB.
     pub fn create(image: PathBuf, at: PathBuf, mib: u64) -> Self {
@@ -46,9 +67,10 @@ impl Disk {
         let file = std::fs::File::create(&image).expect("the image is made");
         file.set_len(mib << 20).expect("the image has its size");
         run("mkfs.ext4", &["-q", "-m", "0", &text(&image)]);
-        run("mount", &["-o", "loop", &text(&image), &text(&at)]);
-        chown_to_postgres(&at);
-        Self { at, image }
+        let disk = Self { at, image };
+        disk.mount();
+        chown_to_postgres(&disk.at);
+        disk
     }
 
     /// Allocates all free space, and asserts that the disk is full.
@@ -117,6 +139,7 @@ impl Disk {
     /// Mounts it again.
     pub fn mount(&self) {
         run("mount", &["-o", "loop", &text(&self.image), &text(&self.at)]);
+        remove_limit(&self.at);
     }
 
     fn try_unmount(&self) -> bool {

@@ -39,7 +39,9 @@ impl Disk {
     fn mount(&self) -> Result<(), Error> {
         let image = self.image.display().to_string();
         let mounted = self.mounted.display().to_string();
-        run("mount", &["-o", "loop", &image, &mounted])
+        run("mount", &["-o", "loop", &image, &mounted])?;
+        crate::disk::remove_limit(&self.mounted);
+        Ok(())
     }
 
     fn umount(&self) -> Result<(), Error> {
@@ -83,21 +85,9 @@ impl Disk {
 
     /// Limits the writes of the processes in `group` to this many a second, or removes the limit.
     pub fn limit_iops(&self, group: &super::freezer::Freezer, iops: Option<u32>) -> Result<(), Error> {
-        let device = std::os::unix::fs::MetadataExt::dev(&self.mounted.metadata()?);
-        let device = format!(
-            "{}:{}",
-            nix::sys::stat::major(device),
-            nix::sys::stat::minor(device)
-        );
-        // With control groups of version 1, the processes are in this program's group, and the limit applies to this device only.
-        let groups = std::fs::read_to_string("/proc/self/cgroup")?;
-        let (file, line) = match groups.lines().find_map(|line| line.split_once(":blkio:")) {
-            Some((_, own)) => (
-                PathBuf::from(format!(
-                    "/sys/fs/cgroup/blkio{own}/blkio.throttle.write_iops_device"
-                )),
-                format!("{device} {}", iops.unwrap_or(0)),
-            ),
+        let device = crate::disk::device_number(&self.mounted)?;
+        let (file, line) = match crate::disk::shared_limits() {
+            Some(file) => (file, format!("{device} {}", iops.unwrap_or(0))),
             None => (
                 group.members().with_file_name("io.max"),
                 format!(
