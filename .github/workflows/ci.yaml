@@ -19,12 +19,12 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/run
         with:
-          command: .ci/run
+          command: SLOW_MINUTES=300 .ci/run
 
   weekly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

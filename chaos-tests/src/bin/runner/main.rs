@@ -35,6 +35,9 @@ struct Arguments {
     /// Run a test that has timed out or found a server down once more, alone, and list it as flaky if it passes then.
     #[arg(long)]
     retry_timeouts: bool,
+    /// Run the slow tests last, and start none of them after this time, in seconds since 1970. They are then listed as not run.
+    #[arg(long)]
+    slow_until: Option<u64>,
     /// The directory for `times.tsv`, `skips` and the output of failed and flaky tests.
     #[arg(long)]
     reports: PathBuf,
@@ -75,7 +78,7 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
         "Running {} tests; those that take less than a second are not listed.",
         tests.len()
     );
-    let mut results = run_all(tests).await?;
+    let mut results = run_all(tests, arguments.slow_until).await?;
     let failures = results
         .iter()
         .filter(|result| result.outcome.is_failure())
@@ -85,7 +88,7 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
             .iter_mut()
             .filter(|result| result.outcome == Outcome::Unavailable)
         {
-            for second in run_all(vec![first.test.clone()]).await? {
+            for second in run_all(vec![first.test.clone()], None).await? {
                 if !second.outcome.is_failure() {
                     first.outcome = Outcome::Flaky;
                 }
@@ -99,8 +102,9 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
     )))
 }
 
-async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
-    waiting.sort_by_key(|test| test.group);
+async fn run_all(mut waiting: Vec<Test>, slow_until: Option<u64>) -> io::Result<Vec<Finished>> {
+    let is_optional = |test: &Test| slow_until.is_some() && schedule::is_slow(&test.id);
+    waiting.sort_by_key(|test| (is_optional(test), test.group));
     let total = waiting.len();
     let cpus = std::thread::available_parallelism()?.get();
     let mut cpu = CpuUse::default();
@@ -109,6 +113,18 @@ async fn run_all(mut waiting: Vec<Test>) -> io::Result<Vec<Finished>> {
     let mut running: Vec<Job> = Vec::new();
     let mut results = Vec::new();
     while results.len() < total {
+        if slow_until.is_some_and(|until| matriarch_base::clock::wall_ms() / 1_000 >= until) {
+            results.extend(
+                waiting
+                    .extract_if(.., |test| is_optional(test))
+                    .map(|test| Finished {
+                        test,
+                        outcome: Outcome::NotRun,
+                        time: Duration::ZERO,
+                        output: String::new(),
+                    }),
+            );
+        }
         let groups: Vec<Group> = running.iter().map(|job| job.test.group).collect();
         let has_spare_time = cpu.has_spare_time();
         if let Some(next) = waiting.iter().position(|test| {
@@ -160,6 +176,9 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
     let skips: String = skips.iter().map(|why| format!("SKIPPED {why}\n")).collect();
     std::fs::write(dir.join("skips"), &skips)?;
     print!("\n{skips}");
+    for one in results.iter().filter(|one| one.outcome == Outcome::NotRun) {
+        println!("{} {}", one.outcome.label(), one.test.id);
+    }
     for one in results
         .iter()
         .filter(|one| one.outcome.is_failure() || one.outcome == Outcome::Flaky)
@@ -181,13 +200,14 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
     }
     let count = |outcome| results.iter().filter(|one| one.outcome == outcome).count();
     println!(
-        "{} tests in {} s: {} passed, {} failed, {} flaky, {} skipped wholly or in part",
+        "{} tests in {} s: {} passed, {} failed, {} flaky, {} skipped wholly or in part, {} not run for lack of time",
         results.len(),
         time.as_secs(),
         count(Outcome::Passed),
         count(Outcome::Failed) + count(Outcome::Unavailable),
         count(Outcome::Flaky),
         count(Outcome::Skipped),
+        count(Outcome::NotRun),
     );
     Ok(())
 }

@@ -22,6 +22,8 @@ pub(crate) enum Outcome {
     Passed,
     /// It has not failed, but could not run all its checks here.
     Skipped,
+    /// It is slow, and no time was left for it.
+    NotRun,
     /// A wait has expired or a request got no result, and nothing else has gone wrong.
     Unavailable,
     /// It passed after repeating a failed attempt (`retried!`), or on its second run after it was `Unavailable`.
@@ -61,6 +63,7 @@ impl Outcome {
         match self {
             Self::Passed => "ok",
             Self::Skipped => "skipped",
+            Self::NotRun => "NOT-RUN",
             Self::Unavailable => "NO ANSWER",
             Self::Flaky => "FLAKY",
             Self::Failed => "FAILED",

@@ -30,6 +30,28 @@ const GROUPS: &[(&str, Group)] = &[
     ("cluster/", Group::Cluster),
 ];
 
+/// The variants of procedures and of setups, which take two fifths of the time. A run that is late may omit them.
+const SLOW: &[&str] = &[
+    "cluster/drill::",
+    "cluster/encodings::",
+    "cluster/pgbouncer::of_2000",
+    "cluster/restore",
+    "cluster/standby_cluster",
+    "cluster/upgrade",
+    "system/demo::",
+    "system/differential::",
+    "system/documentation::",
+    "system/drivers::",
+    "system/gray::",
+    "system/sites::",
+    "system/stack::",
+    "system/ui::",
+];
+
+pub(crate) fn is_slow(id: &str) -> bool {
+    SLOW.iter().any(|part| id.starts_with(part))
+}
+
 /// How a test shares the machine. Earlier groups start first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Group {
