@@ -121,6 +121,8 @@ notify:
   pgbouncer:
     # Address or Unix-domain socket directory of PgBouncer, or a list of them. PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, PgBouncer is not notified. A change requires a restart of the daemon.
     address: 127.0.0.1:6432
+    # PgBouncer's listen_port, which is part of the name of its Unix-domain socket. A change requires a restart of the daemon.
+    port: 6432
     # A user listed in PgBouncer's admin_users. A change requires a restart of the daemon.
     username: pgbouncer
     # Password of this user. A change requires a restart of the daemon.

@@ -52,10 +52,21 @@ impl Renewal {
     /// Reads the file without applying it.
     ///
     /// # Errors
-    /// All problems in the file, or the settings that would newly expose a password.
+    /// All problems in the file, or the settings that would newly expose a password, or the file is that of another cluster.
     pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
-        let path = self.publish.latest().path.clone();
-        let loaded = load(&path, &self.env)?;
+        let old = self.publish.latest();
+        let loaded = load(&old.path, &self.env)?;
+        if loaded.config.scope != old.scope {
+            return Err(vec![Problem {
+                source_name: old.path.display().to_string(),
+                line: None,
+                key: "scope".to_owned(),
+                message: format!(
+                    "this daemon is a member of {}, not of {}. Hint: restore its node file and certificates",
+                    old.scope, loaded.config.scope
+                ),
+            }]);
+        }
         let mut new = loaded.exposures.clone();
         new.retain(|it| !self.exposed.contains(&it.key));
         if new.is_empty() { Ok(loaded) } else { Err(new) }
@@ -104,6 +115,9 @@ mod tests {
         let renewal = Renewal::new(config.clone(), env);
         let mut watch = renewal.watch();
         std::fs::write(&path, format!("{FILE}tags: [\n")).unwrap();
+        renewal.renew();
+        assert!(!watch.has_changed().unwrap());
+        std::fs::write(&path, FILE.replace("demo", "other")).unwrap();
         renewal.renew();
         assert!(!watch.has_changed().unwrap());
         std::fs::write(&path, format!("{FILE}tags:\n  nosync: true\n")).unwrap();

@@ -156,7 +156,14 @@ fn machine(findings: &mut Findings, config: &Config) {
             .extend(config.proxy.iter().filter_map(super::check_proxy::limit));
     }
     // The unit creates its state directory.
-    if !config.raft.data_dir.starts_with(STATE_DIRECTORY) || Path::new(STATE_DIRECTORY).exists() {
+    let state_dirs = [
+        STATE_DIRECTORY.to_owned(),
+        format!("{STATE_DIRECTORY}-{}", config.scope),
+    ];
+    if !state_dirs
+        .iter()
+        .any(|dir| config.raft.data_dir.starts_with(dir) && !Path::new(dir).exists())
+    {
         directory(findings, "raft.data_dir", &config.raft.data_dir);
     }
     if let Some((section, postgres)) = config.postgresql.as_ref().zip(postgres) {

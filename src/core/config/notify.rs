@@ -59,10 +59,10 @@ section! {
     ["address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of PgBouncer, or a list of them. \
         PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, \
         PgBouncer is not notified."].fixed()
-    addresses: Vec<SocketAddress> = socket_addresses(reader, key, Some(PGBOUNCER_PORT));
+    addresses: Vec<SocketAddress> = socket_addresses(reader, key, Some(Pgbouncer::PORT));
 
-    /// The port in the Unix socket's name.
-    port: u16 = PGBOUNCER_PORT;
+    ["port", Number(1, 65_535), Default("6432"), "PgBouncer's listen_port, which is part of the name of its Unix-domain socket."].fixed()
+    port: u16 = reader.number(key).unwrap_or(Pgbouncer::PORT);
 
     ["username", Text, Default("pgbouncer"), "A user listed in PgBouncer's admin_users."].fixed()
     username: String = reader.text(key).unwrap_or_default();
@@ -84,6 +84,8 @@ section! {
 }
 
 impl Pgbouncer {
+    /// Its default port.
+    pub const PORT: u16 = 6432;
     /// `auth_user` in `configs/pgbouncer.ini`.
     pub const AUTH_USER: &str = "pgbouncer_auth";
     /// `auth_dbname` in that file.
@@ -96,9 +98,6 @@ impl Notify {
         self.pgbouncer.as_ref().filter(|section| section.auth_query)
     }
 }
-
-/// PgBouncer's default port.
-const PGBOUNCER_PORT: u16 = 6432;
 
 pub(super) fn read(reader: &mut Reader) -> Notify {
     Notify {

@@ -3,7 +3,7 @@
 # Usage: run.sh MATRIARCH_BINARY POSTGRES_BIN_DIR
 # Fails if a block of the files in COVERED is neither run nor listed as not runnable. To cover another guide, add it there.
 set -euo pipefail
-COVERED=(tutorial.md runbook.md how-to/{install,restart-and-update,renew-certificates,add-or-remove-a-node,change-an-address}.md)
+COVERED=(tutorial.md runbook.md how-to/{install,restart-and-update,renew-certificates,add-or-remove-a-node,change-an-address,several-clusters}.md)
 
 # shellcheck source=machines.sh
 . "$(dirname "$0")/machines.sh"
@@ -91,6 +91,24 @@ check
 for machine in $N1 $N2 $N3; do
   on $machine '! (ls -l /proc/[0-9]*/exe 2>&1 || true) | grep "matriarch (deleted)"' || fail "$machine still runs the old binary"
 done
+
+# The files of another cluster replace nothing.
+files() { on $N1 'cat /etc/matriarch/* /var/lib/matriarch/pgpass*' | cksum; }
+refuses() { (run_printed "$1" 2>&1 || true) | grep -F "$2" || fail "not refused: $1"; }
+before=$(files)
+refuses "matriarch init --scope other $N1 $N2 $N3" 'node.yml exists and differs'
+refuses 'matriarch init --scope other --renew' 'lacks this CA'
+refuses "matriarch init --output same-name --port-offset 20 $N1 $N2 $N3" 'holds a database cluster'
+several='how-to/several-clusters.md|Run several clusters on the same machines'
+for machine in $N1 $N2 $N3; do run $machine "$several|1"; done
+run_init "$several|2"
+await "a healthy second cluster" run $N2 "$several|3"
+run_printed 'matriarch init --scope cluster2 --renew'
+run $N3 "$several|3" | grep cluster2
+for machine in $N1 $N2 $N3; do on $machine 'systemctl stop matriarch@cluster2' & done
+wait
+[ "$(files)" = "$before" ] || fail "the files of the first cluster have changed"
+check
 
 run_init 'how-to/renew-certificates.md|Renew certificates|1'
 # A node that is added later gets a password that has changed since `init`.

@@ -10,6 +10,8 @@
 //! files in this directory are then out of date, so only their names and addresses are used.
 
 mod certificates;
+mod deployment;
+mod instance;
 mod layout;
 mod pgbouncer;
 mod replication;
@@ -18,11 +20,12 @@ use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
 use certificates::{authority, issue_certificate};
 use clap::Args;
+use deployment::Deployment;
+use instance::Instance;
 use ipnet::IpNet;
 use matriarch_core::cluster::{Failure, RecoveryTarget};
 use matriarch_core::cluster::{Settings, name_conflict};
-use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
-use matriarch_core::text::shell_word;
+use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, Pgbouncer, REST_PORT, host_port};
 use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -32,14 +35,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 const SECRET_BYTES: usize = 24;
-/// Directory of the files on each node.
-const HOME: &str = "/etc/matriarch";
 /// The file with the names that every certificate contains.
 const SHARED_NAMES: &str = "certificate-names";
-const CERTIFICATE_FILES: [&str; 3] = ["node.crt", "node.key", "ca.crt"];
 /// The home directory of the user `postgres` on Debian and Ubuntu, and on Red Hat and SUSE.
 const DEBIAN_HOME: &str = "/var/lib/postgresql";
 const RED_HAT_HOME: &str = "/var/lib/pgsql";
+/// The default ports of the proxy.
+const PROXY_PORTS: [u16; 2] = [5_000, 5_001];
 const DEFAULT_CLIENTS: &str = "samenet";
 
 /// Generate configuration files, certificates and passwords for a new cluster or an additional node.
@@ -94,6 +96,9 @@ struct NewCluster {
     /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
     #[arg(long, value_name = "NETWORK", value_parser = parse_clients)]
     clients: Option<String>,
+    /// For a further cluster on the same machines: add this multiple of 10 to every port, and name its directories and services after --scope
+    #[arg(long, value_name = "NUMBER", value_parser = instance::parse_offset)]
+    port_offset: Option<u16>,
     /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE, or /var/lib/pgsql/SCOPE if this machine has
     /// only that directory)
     #[arg(long, value_name = "DIR", value_parser = parse_directory)]
@@ -128,75 +133,17 @@ struct NewCluster {
     suspend_strict: bool,
 }
 
+impl NewCluster {
+    fn port(&self, default: u16) -> u16 {
+        default + self.port_offset.unwrap_or(0)
+    }
+}
+
 /// Name and host of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     name: String,
     host: String,
-}
-
-impl Member {
-    /// The commands that copy `files` from the directory `place` to this node, and then run `then` there.
-    fn deploy(&self, place: &Path, files: &[&str], then: &str) -> String {
-        let host = &self.host;
-        let target = address_prefix(&self.host);
-        let files: Vec<String> = files
-            .iter()
-            .map(|file| format!("{}/{file}", shell_word(place.display())))
-            .collect();
-        format!(
-            "  ssh root@{host} mkdir -p {HOME} &&\n    scp {} root@{target}{HOME}/ &&\n    \
-             ssh root@{host} \"chown -R postgres: {HOME} && {then}\"",
-            files.join(" ")
-        )
-    }
-
-    /// The commands that install and start a new node. It gets PgBouncer's files from the member `source`, where they may have been edited.
-    fn install(&self, place: &Path, source: Option<&NodeTemplate>) -> Result<String, CliError> {
-        let file = place.join("node.yml");
-        let node = NodeTemplate::parse(&file, &read(&file)?)?;
-        // The node's distribution may not be that of this machine.
-        let data_dirs = node.values("postgresql.data_dir").into_iter();
-        let parents = data_dirs.filter_map(|dir| Path::new(dir).parent()?.to_str());
-        let mut start: String = parents
-            .filter(|parent| is_plain(parent, &['/', '-', '_', '.']))
-            .map(|parent| {
-                format!("{{ test -e {parent} || install -d -o postgres -g postgres {parent}; }} &&\n      ")
-            })
-            .collect();
-        start += "systemctl enable --now matriarch && systemctl reload matriarch";
-        if !node.is_true(pgbouncer::KEY) {
-            return Ok(self.deploy(place, &["*"], &start));
-        }
-        let fetch = source.map_or_else(String::new, |source| {
-            format!(
-                "  scp 'root@{}{HOME}/pgbouncer*' {}/ &&\n  ",
-                address_prefix(&source.host),
-                shell_word(place.display())
-            )
-        });
-        Ok(fetch
-            + &self.deploy(
-                place,
-                &["*"],
-                &format!("{start} &&\n      {}", pgbouncer::start_commands()),
-            ))
-    }
-}
-
-/// Whether the node with the directory `place` was generated with PgBouncer.
-fn has_pgbouncer(place: &Path) -> Result<bool, CliError> {
-    let file = place.join("node.yml");
-    Ok(NodeTemplate::parse(&file, &read(&file)?)?.is_true(pgbouncer::KEY))
-}
-
-/// The end of a command line that makes that node's PgBouncer read a new certificate.
-fn reload_pgbouncer(place: &Path) -> Result<&'static str, CliError> {
-    Ok(if has_pgbouncer(place)? {
-        " && systemctl reload pgbouncer"
-    } else {
-        ""
-    })
 }
 
 /// `host:`, as it precedes a port or a path.
@@ -254,8 +201,8 @@ impl Init {
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
             return Err(refused!(
-                "{} belongs to an existing cluster, but --no-proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict \
-                 and the backup options apply only to a new one. Hint: a node that is added with --from inherits them; to change \
+                "{} belongs to an existing cluster, but --no-proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir, --strict, \
+                 --port-offset and the backup options apply only to a new one. Hint: a node that is added with --from inherits them; to change \
                  them, edit the node files on the nodes; `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
                 dir.display()
             ));
@@ -279,6 +226,7 @@ impl Init {
         } else {
             members(&self.nodes, &known)?
         };
+        let instance = Instance::new(&self.scope, self.new.port_offset.is_some())?;
         let template = self.template(console)?;
         let pooled = self
             .new
@@ -334,9 +282,9 @@ impl Init {
                     None => Ok(Some(template.derive(&member.name, &member.host)?)),
                 }
             }
-            None if known.is_empty() => Ok(Some(self.node_file(member, &wanted, &secrets))),
+            None if known.is_empty() => Ok(Some(self.node_file(member, &wanted, &secrets, &instance))),
             None => Err(refused!(
-                "a new node needs the cluster's current settings and passwords. Hint: copy {HOME}/node.yml from a member, and \
+                "a new node needs the cluster's current settings and passwords. Hint: copy node.yml from a member, and \
                  specify that file with --from"
             )),
         };
@@ -351,22 +299,23 @@ impl Init {
             let place = dir.join(&member.name);
             // The node file of an existing node may have been edited there.
             let Some(text) = text else {
-                let reload = format!("systemctl reload matriarch{}", reload_pgbouncer(&place)?);
-                console.say(&member.deploy(&place, &CERTIFICATE_FILES, &reload))?;
+                let files = Deployment::read(&dir, member)?;
+                console.say(&files.renew(&format!("systemctl reload {}", files.instance.service()))?)?;
                 continue;
             };
             write(&place.join("node.yml"), &self.layout.apply(member, &text))?;
             if let Some(clients) = pooled
                 && !self.layout.is_witness(member)
             {
-                pgbouncer::write_files(&place, clients, &secrets.pgbouncer)?;
+                pgbouncer::write_files(&place, clients, &secrets.pgbouncer, &instance, &self.new)?;
             }
-            console.say(&member.install(&place, template.as_ref())?)?;
+            console.say(&Deployment::read(&dir, member)?.install(template.as_ref()))?;
         }
         if self.new.pgbouncer {
-            console.say(
-                "\nInstall PgBouncer 1.22 or later on the nodes first. Clients connect to its port 6432.",
-            )?;
+            console.say(&format!(
+                "\nInstall PgBouncer 1.22 or later on the nodes first. Clients connect to its port {}.",
+                self.new.port(Pgbouncer::PORT)
+            ))?;
         }
         if self.new.from_backup.is_some() {
             console.say("\n\
@@ -430,19 +379,14 @@ impl Init {
             &read(&file)?.replace(&format!("'{from}"), &format!("'{to}")),
         )?;
         let pattern = from.replace('.', r"\.").replace('[', r"\[");
-        let edit = format!(r"sed -i -E 's/([^[:alnum:].-]){pattern}/\1{to}/g' {HOME}/node.yml");
+        let files = Deployment::read(dir, new)?;
+        let (home, service) = (files.instance.home(), files.instance.service());
+        let edit = format!(r"sed -i -E 's/([^[:alnum:].-]){pattern}/\1{to}/g' {home}/node.yml");
         console.say(&format!(
             "When {name} has the address {}, run these commands:\n",
             new.host
         ))?;
-        console.say(&new.deploy(
-            &place,
-            &CERTIFICATE_FILES,
-            &format!(
-                "{edit} && systemctl restart matriarch{}",
-                reload_pgbouncer(&place)?
-            ),
-        ))?;
+        console.say(&files.renew(&format!("{edit} && systemctl restart {service}"))?)?;
         others
             .iter()
             .try_for_each(|other| console.say(&format!("  ssh root@{} \"{edit}\"", other.host)))
@@ -505,8 +449,11 @@ impl Init {
         Ok(())
     }
 
-    fn node_file(&self, me: &Member, all: &[Member], secrets: &Secrets) -> String {
+    fn node_file(&self, me: &Member, all: &[Member], secrets: &Secrets, instance: &Instance) -> String {
         let scope = &self.scope;
+        let (home, state_dir, service) = (instance.home(), instance.state_dir(), instance.service());
+        let [peer_port, rest_port, server_port] =
+            [PEER_PORT, REST_PORT, POSTGRES_PORT].map(|port| self.new.port(port));
         let clients = self.new.clients.as_deref().unwrap_or(DEFAULT_CLIENTS);
         let name = &me.name;
         let Secrets {
@@ -550,19 +497,21 @@ impl Init {
         });
         let others = all.iter().filter(|other| other.name != *name);
         let partners: Vec<String> = others
-            .map(|other| format!("'{}'", host_port(&other.host, PEER_PORT)))
+            .map(|other| format!("'{}'", host_port(&other.host, peer_port)))
             .collect();
         // A name can have addresses of both families.
         let is_ipv4 = all.iter().all(|node| node.host.parse::<Ipv4Addr>().is_ok())
             && self.new.vip.is_none_or(|vip| vip.addr().is_ipv4());
-        let (listen, proxy) = if is_ipv4 {
-            ("0.0.0.0", " {}")
-        } else {
-            ("*", "\n  listen: '*'")
-        };
+        let listen = if is_ipv4 { "0.0.0.0" } else { "*" };
         let proxy = if !self.new.no_proxy {
+            let [rw, ro] = PROXY_PORTS.map(|port| self.new.port(port));
+            let mut keys = String::from(if is_ipv4 { "" } else { "\n  listen: '*'" });
+            if instance.is_further() {
+                keys += &format!("\n  rw: {rw}\n  ro: {ro}");
+            }
+            let keys = if keys.is_empty() { " {}" } else { &keys };
             format!(
-                "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy:{proxy}\n"
+                "\n# Built-in proxy: port {rw} connects to the primary, and port {ro} to the replicas.\nproxy:{keys}\n"
             )
         } else {
             String::new()
@@ -578,7 +527,7 @@ impl Init {
             format!("\n# Virtual IP, assigned to {holder}.\nvip:\n  address: '{vip}'\n{role}")
         });
         let notify = if self.new.pgbouncer {
-            pgbouncer::section(pgbouncer)
+            pgbouncer::section(pgbouncer, self.new.port(Pgbouncer::PORT))
         } else {
             String::new()
         };
@@ -594,7 +543,7 @@ impl Init {
         format!(
             "\
 # Node {name} of cluster {scope}, generated by `matriarch init`. The nodes' files differ only in names and addresses.
-# See reference.yaml for all keys. Run `systemctl reload matriarch` after a change.
+# See reference.yaml for all keys. Run `systemctl reload {service}` after a change.
 
 scope: '{scope}'
 name: '{name}'
@@ -603,19 +552,19 @@ name: '{name}'
 raft:
   self_addr: '{peer}'
   partner_addrs: [{partners}]
-  data_dir: '/var/lib/matriarch/{name}'
+  data_dir: '{state_dir}/{name}'
   password: '{peers}'
-  certfile: {HOME}/node.crt
-  keyfile: {HOME}/node.key
-  cafile: {HOME}/ca.crt
+  certfile: {home}/node.crt
+  keyfile: {home}/node.key
+  cafile: {home}/ca.crt
 
 # REST API (HTTPS). Health checks need no password; changes do. On a node, the command line reads it from this file.
 restapi:
-  listen: '{listen}:8008'
+  listen: '{listen}:{rest_port}'
   connect_address: '{rest}'
-  certfile: {HOME}/node.crt
-  keyfile: {HOME}/node.key
-  cafile: {HOME}/ca.crt
+  certfile: {home}/node.crt
+  keyfile: {home}/node.key
+  cafile: {home}/ca.crt
   authentication:
     username: operator
     password: '{api}'
@@ -634,10 +583,10 @@ bootstrap:
     - data-checksums
 
 postgresql:
-  listen: '{listen}:5432'
+  listen: '{listen}:{server_port}'
   connect_address: '{server}'
   data_dir: '{data_dir}'
-{bin_dir}  pgpass: '/var/lib/matriarch/pgpass-{name}'
+{bin_dir}  pgpass: '{state_dir}/pgpass-{name}'
   use_unix_socket: true
   dynamic_commands: false       # settings that run commands or control access cannot be set through the API
   authentication:
@@ -645,34 +594,34 @@ postgresql:
       username: postgres
       password: '{superuser}'
       sslmode: verify-full
-      sslrootcert: {HOME}/ca.crt
+      sslrootcert: {home}/ca.crt
     replication:
       username: replicator
       password: '{replication}'
       sslmode: verify-full
-      sslrootcert: {HOME}/ca.crt
+      sslrootcert: {home}/ca.crt
     rewind:
       username: rewind
       password: '{rewind}'
       sslmode: verify-full
-      sslrootcert: {HOME}/ca.crt
+      sslrootcert: {home}/ca.crt
   parameters:
     archive_mode: 'on'          # with this command nothing is archived, but backups can be switched on without a restart
     archive_command: /bin/true
     unix_socket_directories: /var/run/postgresql
     password_encryption: scram-sha-256
     ssl: 'on'
-    ssl_cert_file: {HOME}/node.crt
-    ssl_key_file: {HOME}/node.key
+    ssl_cert_file: {home}/node.crt
+    ssl_key_file: {home}/node.key
   pg_hba:                       # {MEMBERS} stands for the addresses of all current members
     - local all all peer
     - hostssl all all {MEMBERS} scram-sha-256
     - hostssl replication replicator {MEMBERS} scram-sha-256
     - hostssl all all {clients} scram-sha-256
 {backup}{proxy}{notify}{vip}",
-            peer = host_port(&me.host, PEER_PORT),
-            rest = host_port(&me.host, REST_PORT),
-            server = host_port(&me.host, POSTGRES_PORT),
+            peer = host_port(&me.host, peer_port),
+            rest = host_port(&me.host, rest_port),
+            server = host_port(&me.host, server_port),
             partners = partners.join(", "),
             data_dir = data_dir.display(),
         )
@@ -887,7 +836,10 @@ mod tests {
         };
         for member in &all {
             let file = format!("configs/three-nodes/{}.yml", member.name);
-            recorded(&file, &init.node_file(member, &all, &Secrets::example()));
+            recorded(
+                &file,
+                &init.node_file(member, &all, &Secrets::example(), &Instance::default()),
+            );
         }
     }
 
