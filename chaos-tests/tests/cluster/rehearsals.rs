@@ -301,6 +301,13 @@ async fn damage_that_a_base_backup_overlooks_is_found() {
     let fill_page = "DO $$ BEGIN FOR n IN 1..33000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$";
     cluster.sql(fill_page).await;
     cluster.sql("COMMIT PREPARED 'open'").await;
+    // A failed build leaves pages that only the primary has. They are no damage.
+    cluster
+        .sql("CREATE TABLE boxes AS SELECT n, box(point(n, n)) FROM generate_series(1, 5000) AS n")
+        .await;
+    let build = "CREATE INDEX CONCURRENTLY ON boxes USING gist (box) WHERE 1 / (5000 - n) >= 0";
+    let failed = cluster.nodes[primary].postgres.sql(build).await.unwrap_err();
+    assert!(failed.contains("division by zero"), "{failed}");
     for _ in 0..8 {
         cluster
             .sql(
@@ -324,10 +331,15 @@ async fn damage_that_a_base_backup_overlooks_is_found() {
     let table = node.data_dir().join(&name);
     // Each has a file, an offset, and the bytes to write there; without any, the file ends there.
     let (transactions, multixacts) = ("pg_xact/0000", "pg_multixact/offsets/0000");
+    let in_template = "base/1/2609";
     let rounds: [&[(&str, u64, &[u8])]; 4] = [
         &[(&name, 8_192, &[0; 512])],
         &[(&name, 8_192, &[0x55; 512])],
-        &[(&name, 8_192, &[0; 8_192]), (transactions, 512, &[0; 512])],
+        &[
+            (&name, 8_192, &[0; 8_192]),
+            (in_template, 0, &[0; 8_192]),
+            (transactions, 512, &[0; 512]),
+        ],
         &[
             (&name, 3 * 8_192, &[]),
             (transactions, 100, &[0x56]),

@@ -22,6 +22,8 @@ const POLL: Duration = Duration::from_millis(500);
 /// How many gaps, and how many files of a [`StatusLog`], one statement reads.
 const GAPS_AT_ONCE: usize = 500;
 const FILES_AT_ONCE: usize = 16;
+/// The highest WAL position of a page that has not been logged yet; the build of a GiST index uses it.
+const UNLOGGED_LSN: u64 = 1;
 /// How many pages of a gap are read.
 const PAGES_PER_GAP: u64 = 128;
 
@@ -146,7 +148,8 @@ impl Comparison<'_> {
             Vec::from_iter(gaps.iter().map(row)).join(", ")
         );
         let pages: Vec<(String, Option<String>)> = self.postgres.read_remote(other, &sql).await?;
-        let is_old = |head: Option<&str>| (1..=self.before.redo).contains(&page_lsn(&decoded(head)));
+        let is_old =
+            |head: Option<&str>| (UNLOGGED_LSN + 1..=self.before.redo).contains(&page_lsn(&decoded(head)));
         let old = pages.into_iter().filter(|(_, head)| is_old(head.as_deref()));
         Ok(old.map(|(file, _)| file).collect())
     }

@@ -71,7 +71,7 @@ impl Pages {
 }
 
 impl Postgres {
-    /// The files with a page that no server can have written, or else those that lack what the catalog or the servers at `others` have.
+    /// The files with a page that no server can have written, and those that lack what the catalog or the servers at `others` have.
     /// `rate` is in bytes per second.
     pub(super) async fn overlooked_damage(
         &self,
@@ -81,6 +81,7 @@ impl Postgres {
     ) -> Result<BTreeSet<String>, PostgresError> {
         let limits = || session.measure::<(usize, u64, u64)>("read its WAL position", LIMITS);
         let checkpoint = session.progress().await?;
+        let databases = session.database_versions().await?;
         let (block, full, before) = limits().await?;
         let (mut recent, mut gaps) = (Vec::new(), Vec::new());
         let all = self.blocking(relation_files).await?;
@@ -93,9 +94,6 @@ impl Postgres {
         }
         let (_, _, after) = limits().await?;
         recent.retain(|(_, newest)| *newest > after);
-        if !recent.is_empty() {
-            return Ok(recent.into_iter().map(|(name, _)| name.clone()).collect());
-        }
         let comparison = Comparison {
             postgres: self,
             before: checkpoint,
@@ -107,9 +105,11 @@ impl Postgres {
             Ok(found) => (found, None),
             Err(why) => (Differences::default(), Some(why)),
         };
+        let mut damaged = found.statuses;
+        damaged.extend(recent.into_iter().map(|(name, _)| name.clone()));
         let incomplete = BTreeSet::from_iter(found.relations.iter().map(|file| split_segment(file).0));
-        let mut damaged = session.damaged_relation_files(&incomplete).await?;
-        damaged.extend(found.statuses);
+        let listed = Box::pin(session.damaged_relation_files(&databases, &incomplete)).await;
+        let error = listed.map(|files| damaged.extend(files)).err().or(error);
         match error {
             Some(why) if damaged.is_empty() => Err(why),
             _ => Ok(damaged),

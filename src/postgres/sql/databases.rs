@@ -75,10 +75,12 @@ WHERE current_setting('dynamic_library_path') ~ '^([^:]*/matriarch_hold[.]d:)?[$
   AND pg_stat_file(path, true) IS NULL AND pg_stat_file(path || '.so', true) IS NULL";
 
 /// For the next relations after the OID `{after}`: the last OID, and the first files that do not exist or are in the list `{incomplete}`.
+/// An index that is not ready is being built, or its build has failed, so one copy may have pages that were never logged.
 const DAMAGED_FILES: &str = "
 SELECT json_build_array(max(oid::int8), coalesce(json_agg(path) FILTER (WHERE path IS NOT NULL
   AND (pg_stat_file(path, true) IS NULL OR path = ANY (ARRAY[{incomplete}]::text[]))), '[]'))
-FROM (SELECT oid, pg_relation_filepath(oid) AS path FROM pg_class WHERE oid > '{after}' AND relpersistence = 'p' ORDER BY oid LIMIT 1000) AS part";
+FROM (SELECT oid, pg_relation_filepath(oid) AS path FROM pg_class WHERE oid > '{after}' AND relpersistence = 'p'
+  AND NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = pg_class.oid AND NOT indisready) ORDER BY oid LIMIT 1000) AS part";
 
 /// The SQLSTATE classes with which a server rejects these statements for what its machine lacks, such as a locale.
 const DEFECTS: [&str; 3] = ["22", "58", "XX"];
@@ -191,38 +193,57 @@ impl Session {
         with_timeout("the login", TIMEOUT, log_in).await
     }
 
-    /// Some of the first files of logged relations that do not exist or are among `incomplete`, relative to the data directory.
+    /// The databases that can be opened now, each with a text that changes when it is changed, moved or replaced.
+    pub(crate) async fn database_versions(&self) -> Result<Vec<(OpenDatabase, String)>, PostgresError> {
+        let mut found = Vec::new();
+        for database in self.all_databases().await? {
+            found.extend(
+                self.version_of(&database)
+                    .await?
+                    .map(|version| (database, version)),
+            );
+        }
+        Ok(found)
+    }
+
+    /// The first files of logged relations that do not exist or are among `incomplete`, relative to the data directory. Only those of
+    /// `databases` that have not changed count: the files of another may have been read while they were being copied.
     pub(crate) async fn damaged_relation_files(
         &self,
+        databases: &[(OpenDatabase, String)],
         incomplete: &BTreeSet<&str>,
     ) -> Result<BTreeSet<String>, PostgresError> {
         let list = Vec::from_iter(incomplete.iter().map(|file| escape_literal(file))).join(", ");
         let sql = DAMAGED_FILES.replace("{incomplete}", &list);
-        for database in self.all_databases().await? {
-            let Some(version) = self.version_of(&database).await? else {
+        let mut damaged = BTreeSet::new();
+        for (database, version) in databases {
+            if self.version_of(database).await?.as_ref() != Some(version) {
                 continue;
-            };
-            match Box::pin(self.damaged_files_of(&database, &sql)).await {
-                Ok(damaged) if damaged.is_empty() => {}
-                _ if self.version_of(&database).await? != Some(version) => {}
-                found => return found,
+            }
+            let found = Box::pin(self.damaged_files_of(database, &sql)).await;
+            match found {
+                _ if self.version_of(database).await?.as_ref() != Some(version) => {}
+                Ok(files) => damaged.extend(files),
+                // The damage may be in a catalog that every database needs.
+                Err(_) if !damaged.is_empty() => {}
+                Err(why) => return Err(why),
             }
         }
-        Ok(BTreeSet::new())
+        Ok(damaged)
     }
 
     async fn damaged_files_of(
         &self,
         database: &OpenDatabase,
         sql: &str,
-    ) -> Result<BTreeSet<String>, PostgresError> {
+    ) -> Result<Vec<String>, PostgresError> {
         let live = self.open(database).await?;
-        let (mut last, mut damaged) = (Some(0_u32), BTreeSet::new());
-        while let Some(after) = last
-            && damaged.is_empty()
-        {
+        let (mut last, mut damaged) = (Some(0_u32), Vec::new());
+        while let Some(after) = last {
             let sql = as_bytes(&sql.replacen("{after}", &after.to_string(), 1));
-            (last, damaged) = read(&live, "list the files of its relations", &sql).await?;
+            let files: Vec<String>;
+            (last, files) = read(&live, "list the files of its relations", &sql).await?;
+            damaged.extend(files);
         }
         Ok(damaged)
     }
