@@ -133,6 +133,8 @@ notify:
     #databases: [app]
     # File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed. A change requires a restart of the daemon.
     #hosts_file: /etc/pgbouncer/primary.ini
+    # With auth_query, PgBouncer's auth_hba_file. Matriarch overwrites it with rules that are derived from this node's pg_hba.conf, and reloads PgBouncer. If not set, you maintain that file. A change requires a restart of the daemon.
+    #hba_file: /etc/matriarch/pgbouncer-hba.conf
 
 raft:
   # Address at which the other nodes reach this node's peer port. If not set, the node is a non-voting member and does not listen for peer connections. A change requires a restart of the daemon.
@@ -295,8 +297,10 @@ postgresql:
     #on_start: /usr/local/bin/notify.sh
   # Command to run before promotion. If its exit status is not 0, another member is chosen.
   #pre_promote: /usr/local/bin/may-i.sh
-  # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file. A change requires a restart of the daemon.
+  # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file, unless settings_key is set. A change requires a restart of the daemon.
   dynamic_commands: true
+  # With dynamic_commands: false, a random secret of at least 20 characters that all data nodes have, and no witness. Root and the daemon's user on those nodes can then set everything under postgresql with `matriarch edit-config`. In a list of two, the first seals a change, and both are accepted. A change requires a restart of the daemon.
+  #settings_key: the-same-random-text-on-all-data-nodes
   # With dynamic_commands: false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. Names are compared, not resolved.
   #upstream_hosts: [10.2.0.21, 10.2.0.22, 10.2.0.23]
   # Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored.
@@ -362,7 +366,9 @@ bootstrap:
     #backup_suspended: /mnt/backups (stanza main)
     # The members that are out of service for maintenance. Only `matriarch drain`, `matriarch undrain` and a daemon that systemd stops change it.
     #drained: {node2: {since_ms: 1800000000000}}
-    # Whether PostgreSQL starts without background workers, such as job schedulers, and the scripts and recovery_conf of the dynamic configuration are ignored. bootstrap.from_backup sets it, and `matriarch backup resume` removes it. A change requires a restart.
+    # Proves that the holder of postgresql.settings_key has set the commands, libraries and access rules. Only the daemons change it.
+    #settings_seal: 1800000000000:9f86d081
+    # Whether PostgreSQL starts without background workers, such as job schedulers, and the scripts and recovery_conf of the dynamic configuration are ignored unless they are sealed. bootstrap.from_backup sets it, and `matriarch backup resume` removes it. A change requires a restart.
     #isolated: true
     # Whether the primary keeps running while it cannot reach any Raft voter, provided that every other member with data confirms that it will not be promoted. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.
     failsafe_mode: false

@@ -83,8 +83,7 @@ impl Certificates {
                 return None;
             }
             let section = config.postgresql.as_ref()?;
-            let shared = section
-                .dynamic_commands
+            let shared = (section.dynamic_commands || config.seal_keys().is_some())
                 .then_some(&settings.postgresql.parameters);
             let value = |name: &str| section.parameters.get(name).or_else(|| shared?.get(name));
             let file = |name, default| section.data_dir.join(value(name).map_or(default, String::as_str));

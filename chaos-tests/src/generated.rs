@@ -47,10 +47,7 @@ pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> 
 pub async fn in_network(cluster: &mut TestCluster, options: &str, edit: impl Fn(&mut Value)) {
     let adapt = |output: &Path, node: &Node| {
         let mut file = copy_files(output, node, |text| text)?;
-        let rules = file["postgresql"]["pg_hba"]
-            .as_array_mut()
-            .expect("init writes rules");
-        rules.insert(0, json!(format!("host all postgres {CLIENTS} trust")));
+        rules(&mut file).insert(0, json!(format!("host all postgres {CLIENTS} trust")));
         Ok(file)
     };
     install(cluster, options, adapt, edit).await;
@@ -84,6 +81,12 @@ async fn install(
     }
 }
 
+/// The first lines of pg_hba.conf, in a node file of `init`.
+pub fn rules(file: &mut Value) -> &mut Vec<Value> {
+    let rules = &mut file["bootstrap"]["dcs"]["postgresql"]["pg_hba"];
+    rules.as_array_mut().expect("init writes rules")
+}
+
 /// The CA certificate of such a cluster.
 pub fn ca_file(cluster: &TestCluster) -> PathBuf {
     cluster.dir().join("init/ca.crt")
@@ -105,13 +108,10 @@ fn on_loopback(output: &Path, node: &Node) -> io::Result<Value> {
     for role in ["superuser", "replication", "rewind"] {
         file["postgresql"]["authentication"][role]["password"] = json!(PASSWORD);
     }
-    file["postgresql"]["pg_hba"]
-        .as_array_mut()
-        .expect("init writes rules")
-        .extend([
-            json!("hostssl replication replicator 127.0.0.1/32 scram-sha-256"),
-            json!("host all postgres 127.0.0.1/32 scram-sha-256"),
-        ]);
+    rules(&mut file).extend([
+        json!("hostssl replication replicator 127.0.0.1/32 scram-sha-256"),
+        json!("host all postgres 127.0.0.1/32 scram-sha-256"),
+    ]);
     Ok(file)
 }
 

@@ -36,6 +36,12 @@ bootstrap:
       use_slots: true
       parameters:
         max_connections: 200
+        archive_command: /bin/true   # nothing is archived until backups are set up
+      pg_hba:                   # {members} stands for the addresses of all current members
+        - local all all peer
+        - hostssl all all {members} scram-sha-256
+        - hostssl replication replicator {members} scram-sha-256
+        - hostssl all all samenet scram-sha-256
   initdb:
     - encoding: UTF8
     - data-checksums
@@ -46,7 +52,8 @@ postgresql:
   data_dir: '/var/lib/postgresql/cluster1'
   pgpass: '/var/lib/matriarch/pgpass-node1'
   use_unix_socket: true
-  dynamic_commands: false       # settings that run commands or control access cannot be set through the API
+  dynamic_commands: false       # settings that run commands or control access cannot be set with the API's password
+  settings_key: 'change-me-settings-key'   # with this, root and postgres on a node can set them
   authentication:
     superuser:
       username: postgres
@@ -64,18 +71,12 @@ postgresql:
       sslmode: verify-full
       sslrootcert: /etc/matriarch/ca.crt
   parameters:
-    archive_mode: 'on'          # with this command nothing is archived, but backups can be switched on without a restart
-    archive_command: /bin/true
+    archive_mode: 'on'          # backups can then be switched on without a restart
     unix_socket_directories: /var/run/postgresql
     password_encryption: scram-sha-256
     ssl: 'on'
     ssl_cert_file: /etc/matriarch/node.crt
     ssl_key_file: /etc/matriarch/node.key
-  pg_hba:                       # {members} stands for the addresses of all current members
-    - local all all peer
-    - hostssl all all {members} scram-sha-256
-    - hostssl replication replicator {members} scram-sha-256
-    - hostssl all all samenet scram-sha-256
 
 # Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.
 proxy: {}

@@ -18,6 +18,7 @@ use super::bodies::{
 use super::query::decoded;
 use super::wire::Reply;
 use crate::leader::{ClusterRequests, NodeRequests};
+use crate::node::ProtectedSettings;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
@@ -44,12 +45,14 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where requests are executed. It is empty until the node has started; the API is available before.
 #[derive(Clone, Default)]
-pub struct Operator(Arc<OnceLock<(ClusterRequests, NodeRequests)>>, Arc<Mutex<()>>);
+pub struct Operator(Arc<OnceLock<Executors>>, Arc<Mutex<()>>);
+
+type Executors = (ClusterRequests, NodeRequests, Option<ProtectedSettings>);
 
 impl Operator {
     /// Enables the execution of requests.
-    pub fn open(&self, cluster: ClusterRequests, node: NodeRequests) {
-        let _ = self.0.set((cluster, node));
+    pub fn open(&self, cluster: ClusterRequests, node: NodeRequests, protected: Option<ProtectedSettings>) {
+        let _ = self.0.set((cluster, node, protected));
     }
 
     /// Waits until no other expensive request is being executed.
@@ -306,6 +309,33 @@ fn configure(body: &Object, whole: bool) -> Command {
         config,
         whole,
         if_match: None,
+        is_sealed: false,
+    })
+}
+
+/// The request that replaces the configuration `current` with a sealed one, if this one changes a protected entry of it.
+fn sealed(request: &ClusterRequest, current: &str, protected: &ProtectedSettings) -> Option<ClusterRequest> {
+    let ClusterRequest::Configure {
+        config,
+        whole,
+        if_match,
+        ..
+    } = request
+    else {
+        return None;
+    };
+    if if_match
+        .as_ref()
+        .is_some_and(|meant| !config::is_meant(meant, current))
+    {
+        return None;
+    }
+    let new = config::amended(current, config, *whole).ok()??;
+    Some(ClusterRequest::Configure {
+        config: protected.seal(current, &new, matriarch_base::clock::wall_ms())?,
+        whole: true,
+        if_match: Some(config::entity_tag(current)),
+        is_sealed: true,
     })
 }
 
@@ -335,12 +365,12 @@ impl Verb {
         )
     }
 
-    /// Executes the request of `client`, or returns the refusal. Either is logged.
+    /// Executes the request of `client`, or returns the refusal. Either is logged. Root and the daemon's user are the owners.
     pub(super) async fn run(
         &self,
         operator: &Operator,
         me: &str,
-        client: &str,
+        (client, is_owner): (&str, bool),
         request: Request,
     ) -> (HeaderMap, Reply) {
         let (head, body) = request.into_parts();
@@ -352,7 +382,7 @@ impl Verb {
                 return (HeaderMap::new(), refusal);
             }
         };
-        let executed = self.execute(operator, me, &head, &body).await;
+        let executed = self.execute(operator, me, is_owner, &head, &body).await;
         let (done, changed) = executed.unwrap_or_else(|refusal| (refusal.into(), None));
         let shown = self.shown(body);
         // A refusal may quote a masked value.
@@ -386,22 +416,27 @@ impl Verb {
         &self,
         operator: &Operator,
         me: &str,
+        is_owner: bool,
         head: &Parts,
         body: &Object,
     ) -> Result<(RequestResult, Option<String>), Refusal> {
         let command = with_if_match((self.read)(body)?, &head.headers)?;
-        let Some((cluster, node)) = operator.0.get() else {
+        let Some((cluster, node, protected)) = operator.0.get() else {
             return Err(refusal!(Unavailable, "The node is still starting"));
         };
         match command {
             Command::Cluster(request) => {
+                let before = cluster.config();
+                let protected = protected.as_ref().filter(|_| is_owner);
+                let request = protected
+                    .and_then(|it| sealed(&request, &before, it))
+                    .unwrap_or(request);
                 if let ClusterRequest::Configure { config, whole, .. } = request.clone() {
                     let validated = node.ask(NodeRequest::ValidateConfig { config, whole }).await;
                     if validated.status != ResultCode::Done {
                         return Ok((validated, None));
                     }
                 }
-                let before = cluster.config();
                 let configures = matches!(request, ClusterRequest::Configure { .. });
                 let done = cluster.ask(request).await;
                 if !(configures && done.json) {
@@ -538,6 +573,7 @@ mod tests {
             Err(refusal!(Invalid, "candidate must be a string, not 1"))
         );
         let request = ClusterRequest::Configure {
+            is_sealed: false,
             config: r#"{"ttl":21}"#.into(),
             whole: true,
             if_match: None,

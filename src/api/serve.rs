@@ -112,6 +112,11 @@ pub(super) struct Client {
 }
 
 impl Client {
+    /// Whether root or the daemon's user makes the request for itself, through the Unix socket.
+    fn is_owner(&self, headers: &HeaderMap) -> bool {
+        self.uid.is_some() && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+    }
+
     /// Where the client is, as shown in the log.
     pub(super) fn place(&self) -> String {
         match self.uid {
@@ -422,7 +427,7 @@ impl ApiState {
         }
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         // Root and the daemon's user could read every password and end the daemon: asking them for one would protect nothing.
-        if client.uid.is_some() && !is_proxied {
+        if client.is_owner(headers) {
             return Ok(());
         }
         let authorization = headers.get(header::AUTHORIZATION);
@@ -583,7 +588,8 @@ async fn respond(
         }
         waiting.send_replace(ConnectionPhase::Executing);
         let who = client.log_name(request.headers());
-        let (outcome, reply) = verb.run(&api.operator, &api.identity.name, &who, request).await;
+        let who = (who.as_str(), client.is_owner(request.headers()));
+        let (outcome, reply) = verb.run(&api.operator, &api.identity.name, who, request).await;
         if reply.status.is_success() {
             api.wait_until_visible(&verb).await;
         }

@@ -453,8 +453,8 @@ async fn live(
     // Data that once belonged to a group never forms another one, even if the Raft directory is empty.
     let may_form = ops.as_ref().is_none_or(|ops| !ops.postgres.data().has_marker());
     let section = config.postgresql.as_ref();
-    let takes_commands = section.is_none_or(|section| section.dynamic_commands);
-    let replica = Box::new(Replica::new(state, settings, takes_commands));
+    let protected = crate::node::ProtectedSettings::open(&config);
+    let replica = Box::new(Replica::new(state, settings, protected.clone()));
     let Threads {
         speaker,
         keeper: node,
@@ -488,7 +488,7 @@ async fn live(
     if let Some(ops) = &ops {
         ops.target.open(cluster_requests.clone());
     }
-    controls.operator.open(cluster_requests, node_requests);
+    controls.operator.open(cluster_requests, node_requests, protected);
     let held_lease = Arc::new(HeldLease::new(guard, clock::now()));
     let renewal = controls.renewal;
     let doors = Reload {
@@ -559,6 +559,7 @@ async fn live(
     let (notify_tasks, pgbouncer) = notify::start(
         &config.notify,
         &config.raft.data_dir,
+        ops.as_ref().map(|ops| &ops.postgres),
         &facts.subscribe(),
         &is_shut,
     );

@@ -22,7 +22,7 @@ fn replayed(dir: &Path) -> Arc<State> {
     std::fs::write(&file, text).unwrap();
     let config = config::load(&file, &BTreeMap::new()).unwrap().config;
     let (publish, state) = watch::channel(Arc::default());
-    let machine = Replica::new(publish, watch::channel(Arc::default()).0, true);
+    let machine = Replica::new(publish, watch::channel(Arc::default()).0, None);
     let settings = super::raft_settings(&config, false, true);
     let outcome = matriarch_raft::recover(&settings, Box::new(machine), |found, _| {
         Err(found.given_up.len().to_string())

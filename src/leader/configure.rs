@@ -6,7 +6,6 @@ use matriarch_core::cluster::{
 };
 use matriarch_core::config;
 use matriarch_core::decide::view::View;
-use matriarch_core::decide::{drain, sync_defaults};
 use matriarch_core::leader::Decision;
 use matriarch_core::procedure::overlap::{Activity, admit};
 use matriarch_core::procedure::site_switch::{self, Permit};
@@ -19,6 +18,9 @@ const MAX_REASON_BYTES: usize = 2_048;
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
 
+/// The remedy for a change of a protected setting by another client.
+pub const SEAL_HINT: &str = "run `matriarch edit-config` on a data node, as root or as the daemon's user";
+
 /// Where a change would give a second site a primary.
 const ENDS_STANDBY_CLUSTER: &str = "cannot remove standby_cluster: this would promote the cluster while the upstream cluster \
     may still have a primary. Hint: use `matriarch promote-cluster`";
@@ -27,7 +29,7 @@ const ENDS_STANDBY_CLUSTER: &str = "cannot remove standby_cluster: this would pr
 /// `standby_cluster` starts a site switch. `delayed` are the members that report `recovery_min_apply_delay`.
 pub(super) fn configure(
     change: &str,
-    whole: bool,
+    (whole, is_sealed): (bool, bool),
     if_match: Option<&str>,
     state: &State,
     delayed: &[MemberName],
@@ -42,7 +44,7 @@ pub(super) fn configure(
     // The member that has forwarded it may run a release with other limits.
     config::check_request_size(change.as_bytes()).map_err(|why| refusal!(Invalid, "{why}"))?;
     let change = &if whole {
-        with_drains(change, state)
+        config::with_daemons_keys(change, &state.config)
     } else {
         change.to_owned()
     };
@@ -52,6 +54,14 @@ pub(super) fn configure(
             state.config.clone(),
         )));
     };
+    let protected = config::changed_under_seal(&state.config, &text);
+    if !is_sealed && !protected.is_empty() {
+        let keys = protected.join(", ");
+        return Err(refusal!(
+            Unsuitable,
+            "{keys} cannot be changed through the API. Hint: {SEAL_HINT}"
+        ));
+    }
     config::check_growth(&state.config, &text)
         .map_err(|why| refusal!(Unsuitable, "{why}. Hint: remove keys that are no longer needed"))?;
     let act = Act::Configure {
@@ -98,15 +108,6 @@ pub(super) fn configure(
         _ => {}
     }
     Ok(Decision::Propose(Box::new(act), "configure", reason, response))
-}
-
-/// A whole configuration with the present drains, unless it names any: it may come from a file that knows nothing of them.
-fn with_drains(config: &str, state: &State) -> String {
-    let present = serde_json::from_str::<serde_json::Value>(&state.config).unwrap_or_default();
-    match present.get(drain::KEY) {
-        Some(drained) => sync_defaults::with_default(config.to_owned(), drain::KEY, drained.clone()),
-        None => config.to_owned(),
-    }
 }
 
 /// Refuses a new permanent slot that has the name of another kind of slot.
@@ -224,7 +225,7 @@ mod tests {
             config: r#"{"ttl":20,"loop_wait":2}"#.to_owned(),
             ..State::default()
         };
-        match configure(change, whole, None, &state, &[], 0) {
+        match configure(change, (whole, false), None, &state, &[], 0) {
             Err(refusal) => (None, refusal.into()),
             Ok(Decision::Answer(done)) => (None, done),
             Ok(Decision::Propose(act, _, _, done)) => (Some(*act), done),
@@ -287,7 +288,7 @@ mod tests {
                 RequestResult::text(matriarch_core::cluster::ResultCode::Unsuitable, why)
             )
         );
-        let empty = configure("{}", false, None, &State::default(), &[], 0);
+        let empty = configure("{}", (false, false), None, &State::default(), &[], 0);
         assert!(matches!(empty, Err(refusal) if refusal.status == ResultCode::Unavailable));
     }
 
@@ -301,7 +302,7 @@ mod tests {
             .procedures
             .push(crate::api::fixtures::upgrade(state.revision));
         let refusal = |change, state: &State| {
-            configure(change, false, None, state, &[], 0)
+            configure(change, (false, false), None, state, &[], 0)
                 .err()
                 .map(|refusal| refusal.status)
         };
@@ -330,7 +331,14 @@ mod tests {
             (&format!("\"other\", {current_tag}"), 20, true),
             (&format!("W/{current_tag}"), 20, false),
         ] {
-            let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), &[], 0);
+            let decision = configure(
+                r#"{"ttl":22}"#,
+                (false, false),
+                Some(if_match),
+                &state(now),
+                &[],
+                0,
+            );
             assert_eq!(
                 matches!(decision, Ok(Decision::Propose(..))),
                 allowed,
@@ -348,7 +356,7 @@ mod tests {
                 config: config.to_owned(),
                 ..State::default()
             };
-            let decision = configure(change, false, None, &state, &[], 0);
+            let decision = configure(change, (false, false), None, &state, &[], 0);
             decision.err().map(|refusal| refusal.message).unwrap_or_default()
         };
         for (change, limit) in [
@@ -382,7 +390,7 @@ mod tests {
             fitness: matriarch_core::cluster::Fitness::Fit,
         };
         state.members.insert("db-1".into(), member);
-        let is_accepted = |change| configure(change, false, None, &state, &[], 0).is_ok();
+        let is_accepted = |change| configure(change, (false, false), None, &state, &[], 0).is_ok();
         assert!(is_accepted(r#"{"slots":{"db_1":{"type":"physical"}}}"#));
         assert!(!is_accepted(
             r#"{"slots":{"db_1":{"database":"a","plugin":"b"}}}"#

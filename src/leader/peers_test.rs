@@ -96,7 +96,7 @@ async fn start<I: Inbox>(addr: &str, all: &[String], inbox: Arc<I>) -> Node {
     };
     let starting = Group::start(
         raft_settings,
-        Box::new(Replica::new(state, settings, true)),
+        Box::new(Replica::new(state, settings, None)),
         inbox,
     );
     let group = timeout(PATIENCE, starting).await.expect("it starts").unwrap();

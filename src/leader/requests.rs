@@ -293,6 +293,7 @@ impl ClusterRequests {
                 config,
                 whole,
                 if_match,
+                is_sealed,
             } => {
                 let delayed = self.reports.look(&agreed, now, wall_ms, |view| {
                     let delayed = view
@@ -303,7 +304,7 @@ impl ClusterRequests {
                 });
                 configure(
                     config,
-                    *whole,
+                    (*whole, *is_sealed),
                     if_match.as_deref(),
                     state,
                     &delayed.unwrap_or_default(),

@@ -1,5 +1,6 @@
 //! The replicated state machine: applies commands, publishes each new state, writes and restores snapshots.
 
+use super::ProtectedSettings;
 use matriarch_core::cluster::apply::apply;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{Command, Settings, State, Vote};
@@ -12,8 +13,8 @@ pub struct Replica {
     state: State,
     publish: watch::Sender<Arc<State>>,
     settings: watch::Sender<Arc<Settings>>,
-    /// Whether the dynamic configuration may set commands that run on this node.
-    takes_commands: bool,
+    /// `None` if the dynamic configuration may set anything on this node.
+    protected: Option<ProtectedSettings>,
 }
 
 impl Replica {
@@ -21,13 +22,13 @@ impl Replica {
     pub fn new(
         publish: watch::Sender<Arc<State>>,
         settings: watch::Sender<Arc<Settings>>,
-        takes_commands: bool,
+        protected: Option<ProtectedSettings>,
     ) -> Self {
         Self {
             state: State::default(),
             publish,
             settings,
-            takes_commands,
+            protected,
         }
     }
 
@@ -36,14 +37,8 @@ impl Replica {
             // The configuration was checked before it was proposed; a node that cannot read it keeps the old settings.
             match matriarch_core::config::settings(&self.state.config) {
                 Ok(mut settings) => {
-                    if !self.takes_commands {
-                        matriarch_core::config::without_commands(&mut settings);
-                        for key in matriarch_core::config::changed_commands("{}", &self.state.config) {
-                            tracing::warn!(
-                                "dynamic configuration: {key} is ignored while \
-                                 postgresql.dynamic_commands is false"
-                            );
-                        }
+                    if let Some(protected) = &self.protected {
+                        protected.restrict(&mut settings, &self.state.config);
                     }
                     self.settings.send_replace(Arc::new(settings));
                 }

@@ -37,6 +37,7 @@ mod operations;
 mod periodic;
 mod postgres_ops;
 mod probe;
+mod protected;
 mod reachability;
 mod remote;
 pub mod reporter;
@@ -53,6 +54,7 @@ pub use matriarch_core::node::info;
 pub use monitor::TRIAL_UNKNOWN;
 pub(crate) use operations::upgrade::resume_exchange;
 pub use postgres_ops::PostgresOps;
+pub use protected::ProtectedSettings;
 
 /// A random number that identifies a run of the daemon.
 pub fn random_run() -> u64 {

@@ -2,6 +2,7 @@
 
 use super::postgres_ops::PostgresOps;
 use super::settings_filter::Scope;
+use crate::leader::SEAL_HINT;
 use crate::renewal::Renewal;
 use matriarch_core::cluster::{Failure, Refusal, RequestResult, ResultCode, Settings, permanent, refusal};
 use matriarch_core::config::{self, Config, NewParameters};
@@ -189,13 +190,21 @@ fn change_effect(
         .postgresql
         .as_ref()
         .is_none_or(|section| section.dynamic_commands);
-    let commands = config::changed_commands(current, &text);
+    let mut commands = config::changed_commands(current, &text);
+    let keys = config.seal_keys();
+    if keys.as_ref().is_some_and(|keys| keys.verify(&text).is_some()) {
+        commands.retain(|key| !config::can_be_sealed(key));
+    }
     if !takes_commands && !commands.is_empty() {
+        let hint = match (commands.iter().all(|key| config::can_be_sealed(key)), keys) {
+            (true, Some(_)) => SEAL_HINT,
+            (true, None) => "use the node files, or set postgresql.settings_key",
+            (false, _) => "use the node files",
+        };
         let keys = commands.join(", ");
         return Err(refusal!(
             Unsuitable,
-            "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: use \
-             the node files"
+            "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: {hint}"
         ));
     }
     let Ok(new) = config::settings(&text) else {

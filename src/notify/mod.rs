@@ -4,6 +4,7 @@
 //!   Facts (watch) --> picture: who serves writers, who certainly does not, is a pause requested
 //!                        |-- haproxy    `set server BACKEND/MEMBER health up|down` on the runtime socket, one task each
 //!                        |-- pgbouncer  PAUSE, RESUME, RELOAD on the admin console, one task each --+--> this node's report
+//!                        |-- access_rules  PgBouncer's rules, from pg_hba.conf ---------------------+
 //!                        `-- monitor    whether PgBouncer works and keeps up -----------------------'
 //! ```
 //!
@@ -20,6 +21,7 @@
 //! - A paused pooler is resumed when the primary serves again, when the stop is canceled, or after `MAX_PAUSE_MS`. If the
 //!   daemon is killed in between, a marker file beside the Raft log makes it resume the pooler at its next start.
 
+mod access_rules;
 mod console;
 mod haproxy;
 mod monitor;
@@ -30,10 +32,12 @@ mod topology;
 pub use states::PgbouncerStates;
 
 use crate::log::WarnOnce;
+use access_rules::AccessRules;
 use haproxy::HaproxyClient;
 use matriarch_base::clock;
 use matriarch_core::cluster::Facts;
 use matriarch_core::config::Notify;
+use matriarch_postgres::Postgres;
 use matriarch_watch::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
 use states::Publisher;
@@ -56,6 +60,7 @@ type FactsReceiver = watch::Receiver<Option<Arc<Facts>>>;
 pub fn start(
     notify: &Notify,
     dir: &Path,
+    postgres: Option<&Postgres>,
     facts: &FactsReceiver,
     stopped: &watch::Receiver<bool>,
 ) -> (Vec<JoinHandle<()>>, watch::Receiver<PgbouncerStates>) {
@@ -68,12 +73,17 @@ pub fn start(
         for address in &section.addresses {
             let publisher = Publisher::new(&sender, address);
             let client = PgbouncerClient::new(section, address, dir, publisher.clone());
+            let rules = postgres.zip(section.hba_file.clone());
+            let rules = rules.map(|(postgres, file)| {
+                AccessRules::new(section, address, postgres).run(file, publisher.clone())
+            });
             let monitor = monitor::run(section.clone(), address.clone(), facts.clone(), publisher);
             let commands = client.run(facts.clone(), stopped.clone());
             tasks.push(tokio::spawn(async {
                 tokio::select! {
                     () = commands => {}
                     () = monitor => {}
+                    Some(()) = futures_util::future::OptionFuture::from(rules) => {}
                 }
             }));
         }

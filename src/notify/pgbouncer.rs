@@ -342,7 +342,7 @@ fn hosts(databases: &[String], at: &Endpoint) -> String {
 }
 
 /// Replaces the file atomically, so that PgBouncer never reads half of it.
-fn replace(file: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace(file: &Path, text: &str) -> io::Result<()> {
     let temporary = file.with_extension(format!("{}.new", std::process::id()));
     std::fs::write(&temporary, text)?;
     std::fs::rename(&temporary, file)

@@ -22,6 +22,8 @@ pub(super) struct Instance {
     pub(super) health: Health,
     /// Why its clients do not reach the primary, although it may respond.
     pub(super) misdirected: Option<String>,
+    /// Why it does not have the current access rules.
+    pub(super) stale_rules: Option<String>,
     /// See [`PgbouncerStatus::answered`].
     pub(super) answered: Option<Revision>,
 }
@@ -52,7 +54,12 @@ impl PgbouncerStates {
             match (&instance.health, &instance.misdirected) {
                 (Health::Down(text), _) => Some(condition(Code::PgbouncerDown, text).critical_if(has_vip)),
                 (_, Some(text)) => Some(condition(Code::PgbouncerDown, text).critical_if(true)),
-                (Health::Up, None) => None,
+                (Health::Up, None) => instance.stale_rules.as_ref().map(|why| {
+                    condition(
+                        Code::SettingRejected,
+                        &format!("does not have the rules of pg_hba.conf: {why}"),
+                    )
+                }),
                 (Health::Unknown, None) => Some(condition(Code::NotMeasured, "has not responded yet")),
                 (Health::Waiting(text), None) => Some(condition(Code::PgbouncerWaiting, text)),
             }

@@ -23,8 +23,13 @@ async fn a_drill_uses_the_proxy_if_pgbouncer_admits_only_the_applications() {
     }
     let edit = |file: &mut Value| {
         file["bootstrap"]["dcs"]["ttl"] = json!(6);
+        // Its rules are maintained by hand.
+        file["notify"]["pgbouncer"]
+            .as_object_mut()
+            .unwrap()
+            .remove("hba_file");
         // On the loopback interface, a member's connections do not come from its own address.
-        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        let rules = generated::rules(file);
         rules.push(json!("hostssl all all 127.0.0.1/32 scram-sha-256"));
     };
     let mut cluster = generated::cluster(3, "--pgbouncer --clients 10.1.0.0/16", edit).await;

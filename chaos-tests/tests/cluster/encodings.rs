@@ -41,7 +41,7 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
     let has_backups = plain::has_pgbackrest();
     let options = if has_backups { "--backup {repository}" } else { "" };
     let mut cluster = generated::cluster(3, options, |file| {
-        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        let rules = generated::rules(file);
         rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
         file["bootstrap"]["dcs"]["fence_after"] = json!("2500ms");
         file["bootstrap"]["dcs"]["postgresql"]["parameters"]["max_prepared_transactions"] = json!(5);
@@ -169,7 +169,7 @@ async fn what_a_tenant_names_sets_or_locks_has_no_effect() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_owner_of_the_daemons_database_prevents_no_change_of_primary() {
     let mut cluster = generated::cluster(3, "", |file| {
-        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        let rules = generated::rules(file);
         rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
         let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
         parameters["max_standby_streaming_delay"] = json!(-1);

@@ -47,6 +47,7 @@ mod prepared_locks;
 mod primary_dies;
 mod process;
 mod promotion;
+mod protected_settings;
 mod proxy;
 mod proxy_sessions;
 mod proxy_tls;

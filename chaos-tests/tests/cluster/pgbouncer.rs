@@ -520,3 +520,32 @@ async fn init_and_check_cover_pgbouncer_on_every_node_with_data() {
         assert_eq!(text.contains("apt.postgresql.org"), is_too_old, "{text}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pgbouncer_follows_the_clusters_access_rules() {
+    let Some(pooled) = Pooled::start(1, false).await else {
+        return;
+    };
+    let config = pooled.cluster.nodes[0].rest.request("GET", "/config", "").await.1;
+    let mut change = json!({"postgresql": serde_json::from_str::<Value>(&config).unwrap()["postgresql"]});
+    let added = [
+        "hostssl shop app 127.9.0.1/32 reject",
+        "hostssl all +app 127.9.0.2/32 cert",
+        "hostssl shop,sameuser \"app\",other 127.9.0.77/24 scram-sha-256",
+    ];
+    let rules = change["postgresql"]["pg_hba"].as_array_mut().unwrap();
+    rules.splice(..0, added.map(Value::from));
+    let file = pooled.cluster.dir().join("change.yml");
+    std::fs::write(&file, change.to_string()).unwrap();
+    let is_admitted = async |host| pooled.login(0, Ipv4Addr::new(127, 9, 0, host), APP).await.is_ok();
+    assert!(!is_admitted(3).await);
+    pooled
+        .command(&format!("edit-config --force --apply {}", file.display()))
+        .await;
+    pooled
+        .cluster
+        .until("the new rules", RETURN_S, async || is_admitted(3).await)
+        .await;
+    assert!(!is_admitted(1).await && !is_admitted(2).await);
+    pooled.await_condition(None).await;
+}

@@ -15,7 +15,7 @@ const LARGE: u32 = 3_000;
 
 async fn start() -> (TestCluster, usize) {
     let mut cluster = generated::cluster(3, "", |file| {
-        let rules = file["postgresql"]["pg_hba"].as_array_mut().unwrap();
+        let rules = generated::rules(file);
         rules.push(json!("host all tenant 127.0.0.0/8 scram-sha-256"));
         let parameters = &mut file["bootstrap"]["dcs"]["postgresql"]["parameters"];
         parameters["max_prepared_transactions"] = json!(PREPARED);

@@ -244,7 +244,7 @@ fn first_config(findings: &mut Findings, config: &Config, postgres: &Postgres) -
     if data.has_marker() {
         return text;
     }
-    let text = sync_defaults::with_choices(text, dcs);
+    let text = config.sealed_first(sync_defaults::with_choices(text, dcs), data.has_control_file());
     if data.has_control_file() && sync_defaults::lacks(&text, sync_defaults::MODE) {
         let key = config::SYNCHRONOUS_MODE;
         findings.errors.push(format!(

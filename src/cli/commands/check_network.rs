@@ -351,8 +351,9 @@ pub(super) fn standbys(
         }));
     }
     // One of them may be a witness, and an existing server may be reached from other addresses.
-    let is_certain =
-        rejected.len() == hosts.len() && !postgres.data().has_control_file() && section.pg_hba.is_some();
+    let is_certain = rejected.len() == hosts.len()
+        && !postgres.data().has_control_file()
+        && (section.pg_hba.is_some() || config.seal_keys().is_some());
     let list = if is_certain {
         &mut findings.errors
     } else {

@@ -92,7 +92,9 @@ impl EditConfig {
         }
         let mut after = before.clone();
         if let Some(file) = &self.replace {
-            after = read(file, console)?;
+            let [new, old] = [read(file, console)?, after].map(|keys| Value::Object(keys).to_string());
+            let whole = matriarch_core::config::with_daemons_keys(&new, &old);
+            after = serde_json::from_str(&whole).map_err(|why| CliError::file(file, why))?;
         }
         if let Some(file) = &self.apply {
             after = patch::merged(&after, &read(file, console)?)?;

@@ -48,7 +48,7 @@ impl Recover {
         let me = loaded.config.name.clone();
         let (state, _state) = watch::channel(Arc::new(State::default()));
         let (rules, _rules) = watch::channel(Arc::new(Settings::default()));
-        let machine = Box::new(Replica::new(state, rules, true));
+        let machine = Box::new(Replica::new(state, rules, None));
         let edit = |found: &Recovered, bytes: Vec<u8>| {
             self.edit(console, &settings.cluster, &loaded.config, found, &bytes)
                 .map_err(|why| why.to_string())

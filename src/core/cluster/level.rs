@@ -29,9 +29,15 @@ impl Leveled for Act {
             // It tells the others that a member has a new level, so it can never wait for one.
             Self::Register(_) => FIRST_LEVEL,
             Self::Procedure { with: Some(act), .. } => act.level(),
+            // An earlier release would ignore the libraries and access rules.
+            Self::Bootstrap { config, .. } | Self::Configure { config, .. } if has_seal(config) => 2,
             _ => FIRST_LEVEL,
         }
     }
+}
+
+fn has_seal(config: &str) -> bool {
+    serde_json::from_str::<serde_json::Value>(config).is_ok_and(|keys| keys.get(super::SEAL).is_some())
 }
 
 impl Leveled for Command {
@@ -43,7 +49,7 @@ impl Leveled for Command {
 impl Leveled for ClusterRequest {
     fn level(&self) -> u16 {
         match self {
-            Self::Drain(_) | Self::Undrain { .. } => 2,
+            Self::Drain(_) | Self::Undrain { .. } | Self::Configure { is_sealed: true, .. } => 2,
             _ => FIRST_LEVEL,
         }
     }

@@ -90,7 +90,7 @@ pub use request::{
 };
 pub use self_test::{FAILED_MS, LASTING_MS, SelfTests, Test, TestProblem};
 pub use settings::{
-    CopyCommand, CrossSite, Drain, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared,
+    CopyCommand, CrossSite, Drain, PermanentSlot, PostgresSettings, ReplicaMethods, SEAL, Settings, Shared,
     SlotPattern, StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;

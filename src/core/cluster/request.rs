@@ -19,6 +19,9 @@ pub enum ClusterRequest {
         whole: bool,
         /// Only if the configuration matches one of these entity tags (`If-Match`); `None` matches any.
         if_match: Option<String>,
+        /// The daemon has sealed it for root or its own user. No other request changes the seal, or what that covers.
+        #[serde(default)]
+        is_sealed: bool,
     },
     /// Moves primacy to another member, now or at a scheduled time.
     Switchover(SwitchoverRequest),

@@ -7,6 +7,9 @@ use crate::section::section_struct;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The key of the dynamic configuration that authenticates its protected entries.
+pub const SEAL: &str = "settings_seal";
+
 /// An entry of `drained`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {

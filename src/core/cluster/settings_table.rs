@@ -102,8 +102,13 @@ macro_rules! settings_table {
                 Only `matriarch drain`, `matriarch undrain` and a daemon that systemd stops change it."]
             drained: BTreeMap<MemberName, Drain> = drained(reader, key);
 
+            ["settings_seal", Text, Optional("1800000000000:9f86d081"), "Proves that the holder of postgresql.settings_key has set the \
+                commands, libraries and access rules. Only the daemons change it."];
+            /// The protected entries that this node ignores, although it would take them with a valid seal, or that are missing.
+            unverified: Vec<String> = Vec::new();
+
             ["isolated", Flag, Optional("true"), "Whether PostgreSQL starts without background workers, such as job schedulers, \
-                and the scripts and recovery_conf of the dynamic configuration are ignored. bootstrap.from_backup sets it, \
+                and the scripts and recovery_conf of the dynamic configuration are ignored unless they are sealed. bootstrap.from_backup sets it, \
                 and `matriarch backup resume` removes it. A change requires a restart."]
             isolated: bool = reader.flag(key);
 

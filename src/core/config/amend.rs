@@ -3,7 +3,8 @@
 use super::gucs::{self, Rule};
 use super::problem::Invalid;
 use super::redaction;
-use crate::cluster::Settings;
+use crate::cluster::{SEAL, Settings};
+use crate::decide::{drain, sync_defaults};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -31,6 +32,16 @@ pub fn amended(current: &str, change: &str, whole: bool) -> Result<Option<String
         merge(&mut config, &change)
     };
     Ok(differs.then(|| Value::Object(config).to_string()))
+}
+
+/// A whole configuration with the keys of `current` that the daemons maintain, unless it has them: it may come from a file that knows nothing of them.
+pub fn with_daemons_keys(config: &str, current: &str) -> String {
+    let present = object(current).unwrap_or_default();
+    let kept = [drain::KEY, SEAL].into_iter();
+    let kept = kept.filter_map(|key| Some((key, present.get(key)?.clone())));
+    kept.fold(config.to_owned(), |config, (key, value)| {
+        sync_defaults::with_default(config, key, value)
+    })
 }
 
 /// The entity tag (`ETag`, `If-Match`) of a configuration as a reader gets it. A hash of values that are masked for that reader

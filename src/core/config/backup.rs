@@ -500,7 +500,7 @@ pub(super) fn suspend_archiving(parameters: &mut BTreeMap<String, String>, serve
     }
 }
 
-fn discards(archive_command: &str) -> bool {
+pub(super) fn discards(archive_command: &str) -> bool {
     ["", ":", "cd .", "exit 0", "true", "/usr/bin/true", NO_ARCHIVE].contains(&archive_command.trim())
 }
 

@@ -1,7 +1,7 @@
 //! What the dynamic configuration may set on a node with `postgresql.dynamic_commands: false`, so that the REST API's password
 //! does not grant a shell.
 //!
-//! These are allow lists: a parameter or key that is not known to be harmless can only be set in the node file.
+//! These are allow lists: a parameter or key that is not known to be harmless can only be set in the node file, or with a [seal](super::seal).
 
 use super::model::Config;
 use super::redaction;
@@ -72,18 +72,26 @@ pub fn without_commands(settings: &mut Settings) {
     settings.slots.retain(|_, slot| is_allowed_slot(slot));
 }
 
-/// The paths of the settings that are not allowed and that differ between two dynamic configurations (JSON).
-pub fn changed_commands(before: &str, after: &str) -> Vec<String> {
-    let is_allowed = |path: &str| match path.split_once('.') {
+pub(super) fn is_allowed_path(path: &str) -> bool {
+    match path.split_once('.') {
         Some(("postgresql", key)) => match key.split_once('.') {
             Some(("parameters" | "recovery_conf", name)) => is_allowed_parameter(name),
             _ => POSTGRESQL_KEYS.contains(&key),
         },
         Some(("standby_cluster", key)) => STANDBY_CLUSTER_KEYS.contains(&key) || is_allowed_parameter(key),
         _ => true,
-    };
+    }
+}
+
+/// Whether a seal covers this result of [`changed_commands`].
+pub fn can_be_sealed(path: &str) -> bool {
+    path.starts_with("postgresql.")
+}
+
+/// The paths of the settings that are not allowed and that differ between two dynamic configurations (JSON).
+pub fn changed_commands(before: &str, after: &str) -> Vec<String> {
     let mut changed = redaction::changed(before, after);
-    changed.retain(|path| !is_allowed(path));
+    changed.retain(|path| !is_allowed_path(path));
     let slots = |config| super::settings(config).map(|all| all.slots).unwrap_or_default();
     let old = slots(before);
     for (name, slot) in slots(after) {

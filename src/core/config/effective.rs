@@ -205,8 +205,13 @@ pub fn overridden_settings(
 ) -> impl Iterator<Item = String> + use<> {
     let dynamic = &settings.postgresql;
     let local: BTreeMap<_, _> = operator_parameters(&config.parameters).collect();
-    let mut found = Vec::new();
+    let unverified = settings.unverified.iter();
+    let mut found = Vec::from_iter(unverified.map(|key| format!("{key} (no valid seal)")));
     for (name, value) in operator_parameters(&dynamic.parameters) {
+        // It only stands in for a real command.
+        if name == "archive_command" && super::backup::discards(&value) {
+            continue;
+        }
         let own = altered
             .get(&name)
             .map(|own| (own, "ALTER SYSTEM"))

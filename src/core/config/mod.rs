@@ -65,6 +65,7 @@ mod relations;
 mod releases;
 mod reread;
 mod restapi;
+mod seal;
 mod secret;
 mod settings;
 mod size;
@@ -82,10 +83,10 @@ mod yaml_errors;
 
 pub use access::{AccessRule, AccessRules, PG_HBA, PG_IDENT, PROXY_ACCESS};
 pub use allowlist::Allowed;
-pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
+pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters, with_daemons_keys};
 pub use backup::{BackupConfig, FormerParameters, Retention, archive_method};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
-pub use commands::{changed_commands, without_commands};
+pub use commands::{can_be_sealed, changed_commands, without_commands};
 pub use effective::{
     APPLY_DELAY, Effective, SYNCHRONIZES_SLOTS, delays_replay, effective, overridden_settings,
 };
@@ -109,6 +110,7 @@ pub use relations::{check_delays, check_ttl, notes, risks, ttl_floor_ms};
 pub use releases::{untested_version, version_warning};
 pub use reread::{ReloadedConfig, reread};
 pub use restapi::{Ctl, RestApi, TlsOptions, VerifyClient};
+pub use seal::{SealKeys, Sealed, changed_under_seal};
 pub use secret::Secret;
 pub use settings::{mistyped, settings};
 pub use size::{check_growth, check_request_length, check_request_size};

@@ -81,6 +81,10 @@ section! {
     ["hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "File for `%include` in pgbouncer.ini. Matriarch writes the primary's \
         host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed."].fixed()
     hosts_file: Option<PathBuf> = reader.path(key);
+
+    ["hba_file", Path, Optional("/etc/matriarch/pgbouncer-hba.conf"), "With auth_query, PgBouncer's auth_hba_file. Matriarch overwrites it with \
+        rules that are derived from this node's pg_hba.conf, and reloads PgBouncer. If not set, you maintain that file."].fixed()
+    hba_file: Option<PathBuf> = reader.path(key);
 }
 
 impl Pgbouncer {
@@ -129,7 +133,13 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
         let message = format!("\"{name}\" is not a valid PgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
-    let pgbouncer = Pgbouncer::read_fields(reader, databases);
+    let mut pgbouncer = Pgbouncer::read_fields(reader, databases);
+    if !pgbouncer.auth_query && pgbouncer.hba_file.take().is_some() {
+        reader.warn(
+            "notify.pgbouncer.hba_file",
+            "has no effect without notify.pgbouncer.auth_query",
+        );
+    }
     if pgbouncer.auth_query {
         for (key, value) in [
             ("notify.pgbouncer.username", Pgbouncer::AUTH_USER),

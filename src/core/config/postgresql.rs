@@ -149,8 +149,13 @@ section! {
 
     ["dynamic_commands", Flag, Default("true"), "Whether the dynamic configuration may set anything on this node, including callbacks, \
         archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, \
-        none of which names a file, a library or a command or affects authentication; all others belong in this file."].fixed()
+        none of which names a file, a library or a command or affects authentication; all others belong in this file, unless settings_key is set."].fixed()
     dynamic_commands: bool = reader.flag(key);
+
+    ["settings_key", Secrets, Optional("the-same-random-text-on-all-data-nodes"), "With dynamic_commands: false, a random secret of at least 20 \
+        characters that all data nodes have, and no witness. Root and the daemon's user on those nodes can then set everything under postgresql \
+        with `matriarch edit-config`. In a list of two, the first seals a change, and both are accepted."].fixed()
+    settings_keys: Vec<Secret> = settings_keys(reader, key);
 
     ["upstream_hosts", List, Optional("[10.2.0.21, 10.2.0.22, 10.2.0.23]"), "With dynamic_commands: \
         false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. \
@@ -216,6 +221,19 @@ pub(crate) fn read(
     env: &BTreeMap<String, String>,
 ) -> PostgresConfig {
     PostgresConfig::read_fields(reader, name, own_host, env)
+}
+
+/// Anyone can read a seal, and try keys against it.
+fn settings_keys(reader: &mut Reader, key: &str) -> Vec<Secret> {
+    const MIN_LENGTH: usize = 20;
+    let keys = reader.secrets(key);
+    if keys.iter().any(|it| it.reveal().len() < MIN_LENGTH) {
+        let message = format!(
+            "is shorter than {MIN_LENGTH} characters. Hint: use the output of `openssl rand -hex 24`"
+        );
+        reader.problem(key, message);
+    }
+    keys
 }
 
 fn required_path(reader: &mut Reader, key: &str) -> PathBuf {

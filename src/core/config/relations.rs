@@ -220,7 +220,9 @@ fn commands(reader: &mut Reader, config: &Config) {
     {
         return;
     }
-    for key in changed_commands("{}", &config.bootstrap.dcs) {
+    let mut ignored = changed_commands("{}", &config.bootstrap.dcs);
+    ignored.retain(|key| config.seal_keys().is_none() || !super::can_be_sealed(key));
+    for key in ignored {
         let message = "has no effect with postgresql.dynamic_commands: false. Hint: set it in this node's postgresql section";
         reader.warn(&format!("bootstrap.dcs.{key}"), message);
     }

@@ -45,6 +45,11 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
                 &old.dynamic_commands,
                 &mut new.dynamic_commands,
             );
+            fixed.restore(
+                "postgresql.settings_key",
+                &old.settings_keys,
+                &mut new.settings_keys,
+            );
         }
         (None, None) => {}
         _ => fixed.restore("postgresql", &old.postgresql, &mut new.postgresql),

@@ -317,6 +317,9 @@ impl Core {
             Some(FirstConfig::Imported(text)) => with_choices(text.clone(), &config.bootstrap.dcs),
             None => config.bootstrap.dcs.clone(),
         };
+        if !matches!(brought, Some(FirstConfig::Own(_))) {
+            first = config.sealed_first(first, existing.is_some());
+        }
         if let Some(source) = source {
             first = source.suspend(&first)?;
         }

@@ -9,7 +9,7 @@ use super::postgres_ops::PostgresOps;
 use matriarch_base::task::OwnedTask;
 use matriarch_core::cluster::{
     Failure, MemberProgress, NodeRequest, Repo, Report, RepositoryStatus, RequestResult, ResultCode,
-    Revision, State, refusal, transient,
+    Revision, Settings, State, refusal, transient,
 };
 use matriarch_core::config::{Config, Effective};
 use matriarch_core::node::{Jobs, Observation};
@@ -29,6 +29,7 @@ use tokio::sync::watch;
 struct Input {
     ops: PostgresOps,
     config: Arc<Config>,
+    settings: Arc<Settings>,
     effective: Arc<Effective>,
     state: Arc<State>,
     report: Arc<Report>,
@@ -95,6 +96,7 @@ impl BackupTask {
         let next = Input {
             ops: ops.clone(),
             config: observed.config.clone(),
+            settings: observed.settings.clone(),
             effective: observed.effective.clone(),
             state: state.clone(),
             report: report.clone(),

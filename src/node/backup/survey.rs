@@ -278,7 +278,7 @@ async fn parameters(input: &Input) -> Result<FormerParameters, Failure> {
         .iter()
         .filter(|(name, _)| is_outside && !configured.contains_key(*name));
     Ok(FormerParameters {
-        access_rules: crate::node::operations::former_rules::rules_in_force(&input.ops, &input.effective)?,
+        access_rules: crate::node::operations::former_rules::rules_in_force(&input.ops, &input.settings)?,
         has_no_libraries: libraries.is_none_or(|names| names.trim().is_empty()),
         values: included
             .chain(&section.parameters)

@@ -37,7 +37,8 @@ pub(super) async fn bootstrap(
             let restored = Box::pin(ops.repository()?.restore_first(target, timeline)).await?;
             // Without `pg_hba` in the node file, the restored file stays, or the dynamic configuration replaces it as before.
             if let Some(lines) = &restored.hba
-                && ops.settings.section.pg_hba.is_some()
+                && (ops.settings.section.pg_hba.is_some()
+                    || (ops.settings.config.seal_keys().is_some() && settings.postgresql.pg_hba.is_some()))
             {
                 former_rules::require_kept(&ops, settings, [(PG_HBA.to_owned(), lines.clone())].into())?;
             }

@@ -2,7 +2,7 @@
 
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_core::cluster::{Failure, Settings, transient};
-use matriarch_core::config::{AccessRules, Config, Effective, PG_HBA, PG_IDENT, PROXY_ACCESS};
+use matriarch_core::config::{AccessRules, Config, PG_HBA, PG_IDENT, PROXY_ACCESS};
 use matriarch_postgres::ClientRules;
 use std::path::Path;
 
@@ -17,6 +17,8 @@ fn own_rules(config: &Config) -> Result<AccessRules, Failure> {
     let mut all = config.access_rules();
     // Without PgBouncer, nobody is admitted through it.
     let pooler = match config.notify.generated_pgbouncer() {
+        // They follow from the server's.
+        Some(section) if section.hba_file.is_some() => return Ok(all),
         Some(_) => read(&config.path.with_file_name(POOLER_RULES))?,
         None => None,
     };
@@ -24,12 +26,13 @@ fn own_rules(config: &Config) -> Result<AccessRules, Failure> {
     Ok(all)
 }
 
-/// Like [`own_rules`], but those of a file that the daemon writes are taken from the file if it has been edited.
+/// The rules that apply with `settings`. Those of a file that the daemon writes are taken from the file if it has been edited.
 pub(in crate::node) fn rules_in_force(
     ops: &PostgresOps,
-    effective: &Effective,
+    settings: &Settings,
 ) -> Result<AccessRules, Failure> {
-    let mut all = own_rules(&ops.settings.config)?;
+    let mut all = with_shared(own_rules(&ops.settings.config)?, settings);
+    let effective = ops.effective(settings);
     let section = &ops.settings.section;
     for (key, file, written) in [
         (PG_HBA, "pg_hba.conf", &effective.pg_hba),
@@ -77,7 +80,7 @@ pub(super) fn require_kept(
 ) -> Result<(), Failure> {
     let config = &ops.settings.config;
     let mut new = own_rules(config)?;
-    if ops.settings.section.dynamic_commands {
+    if ops.settings.section.dynamic_commands || config.seal_keys().is_some() {
         new = with_shared(new, settings);
     }
     if config.proxy.is_none() {
@@ -85,6 +88,12 @@ pub(super) fn require_kept(
     }
     if config.notify.generated_pgbouncer().is_none() {
         former.remove(POOLER_RULES);
+    }
+    // These were narrowed by hand if they differ from those that `init` wrote.
+    if !new.contains_key(POOLER_RULES) {
+        new.extend(
+            read(&config.path.with_file_name(POOLER_RULES))?.map(|lines| (POOLER_RULES.to_owned(), lines)),
+        );
     }
     former.retain(|key, lines| !new.get(key).is_some_and(|new| ClientRules::are_same(lines, new)));
     if former.is_empty() || config.bootstrap.from_backup_replace_rules {
@@ -103,7 +112,7 @@ pub(super) fn require_kept(
         .map_err(|why| transient!("could not write {file}: {why}"))?;
     Err(transient!(
         "bootstrap.from_backup: the former cluster had other rules in {}, so this one could admit clients that it rejected. \
-         Hint: copy the rules from {file} on {} into the files of all nodes, or set bootstrap.from_backup_replace_rules: true; \
+         Hint: copy the rules from {file} on {} into the files of all nodes (under bootstrap.dcs, if `matriarch init` wrote them there), or set bootstrap.from_backup_replace_rules: true; \
          then restart the daemons",
         Vec::from_iter(former.into_keys()).join(" and "),
         config.name

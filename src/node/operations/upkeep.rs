@@ -76,12 +76,20 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
         }
         let config = configuration.as_ref().map_or(&bootstrap.dcs, |(text, _)| text);
         let parameters = parameters.unwrap_or_default();
-        let settings = config::settings(config).map_err(|why| {
-            let why = Vec::from_iter(why.iter().map(ToString::to_string)).join("; ");
-            transient!("bootstrap.from_backup: the saved dynamic configuration is invalid: {why}")
-        })?;
-        let former = former_rules::with_shared(parameters.access_rules.clone(), &settings);
-        former_rules::require_kept(&source, &settings, former)?;
+        let read = |config: &str| {
+            config::settings(config).map_err(|why| {
+                let why = Vec::from_iter(why.iter().map(ToString::to_string)).join("; ");
+                transient!("bootstrap.from_backup: the saved dynamic configuration is invalid: {why}")
+            })
+        };
+        let former = former_rules::with_shared(parameters.access_rules.clone(), &read(config)?);
+        let first = source.settings.config.sealed_first(config.clone(), false);
+        former_rules::require_kept(&source, &read(&first)?, former)?;
+        for key in config::changed_commands(config, &first) {
+            tracing::warn!(
+                "bootstrap.from_backup: {key} is not taken from the backup, which has no seal of this postgresql.settings_key"
+            );
+        }
         initial = parameters.isolate(config).map(FirstConfig::Imported);
     }
     Ok(OperationResult::Inspected(found, initial))

@@ -469,7 +469,7 @@ impl Client<'_> {
 }
 
 /// Parses the one or two fields of an address, and returns the fields after them.
-fn parse_address(fields: &[String]) -> Option<(Address, &[String])> {
+pub(super) fn parse_address(fields: &[String]) -> Option<(Address, &[String])> {
     let (word, rest) = fields.split_first()?;
     let word = word.trim_matches('"');
     if let Ok(ip) = word.parse() {
@@ -510,7 +510,7 @@ fn parse_name<'a>(word: &'a str, wanted: &str) -> Name<'a> {
 }
 
 /// The fields of each rule, with their quotes. A list is one field, even with spaces after its commas.
-fn fields(text: &str) -> Vec<Vec<String>> {
+pub(super) fn fields(text: &str) -> Vec<Vec<String>> {
     let split = |line: &str| {
         let mut fields = vec![String::new()];
         let mut is_quoted = false;
@@ -546,7 +546,7 @@ fn origins(host: &str) -> Vec<Origin> {
     all.into_iter().map(|ip| Origin::Tcp(Some(ip))).collect()
 }
 
-fn local_networks() -> Option<Vec<IpNet>> {
+pub(super) fn local_networks() -> Option<Vec<IpNet>> {
     matriarch_base::sys::local_networks()
         .ok()
         .map(|all| all.into_iter().map(|(_, network)| network).collect())

@@ -2,6 +2,7 @@
 
 pub(super) mod hba;
 pub(super) mod placement;
+mod pooler_rules;
 pub(super) mod read;
 pub(super) mod start_check;
 mod state_check;

@@ -83,7 +83,7 @@ impl<'a> NodeFiles<'a> {
                     .as_str()
                     .expect("init sets it");
                 let rule = format!("hostssl {database} {user} {NETWORK} scram-sha-256");
-                list(&mut file["postgresql"]["pg_hba"]).push(rule.into());
+                crate::generated::rules(file).push(rule.into());
             }
         }
         self.write(standby, &standby_files)?;
@@ -155,9 +155,9 @@ impl<'a> NodeFiles<'a> {
             shared["synchronous_cross_site"] = json!("any");
         }
         shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
+        crate::generated::rules(file).insert(0, format!("host all postgres {CLIENTS} trust").into());
         let postgresql = &mut file["postgresql"];
         postgresql["recovery_conf"] = json!({"restore_command": restore_command});
-        list(&mut postgresql["pg_hba"]).insert(0, format!("host all postgres {CLIENTS} trust").into());
         for role in ROLES {
             postgresql["authentication"][role]["sslrootcert"] = json!(self.authorities);
         }

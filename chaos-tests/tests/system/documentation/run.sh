@@ -74,7 +74,7 @@ check
 on $N1 "journalctl() { :; }; $(block 'runbook.md|Runbook|1')"
 
 # A node file that would lock out replication changes nothing.
-on $N2 "cp /etc/matriarch/node.yml /run/node.yml; sed -i '/hostssl replication/d' /etc/matriarch/node.yml"
+on $N2 "cp /etc/matriarch/node.yml /run/node.yml; sed -i '/^postgresql:/a\  pg_hba: [local all all peer, hostssl all all all scram-sha-256]' /etc/matriarch/node.yml"
 reports $N2 'reload node2 --force' 'would lock out replication to node1'
 on $N2 'systemctl reload matriarch'
 await "the rejection" reports $N1 status '[setting-rejected]'

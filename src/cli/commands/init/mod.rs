@@ -162,6 +162,7 @@ struct Secrets {
     superuser: String,
     replication: String,
     rewind: String,
+    settings: String,
     pgbouncer: String,
     passphrase: Option<String>,
 }
@@ -177,6 +178,7 @@ impl Secrets {
             superuser: one("superuser"),
             replication: one("replicator"),
             rewind: one("rewind"),
+            settings: one("settings-key"),
             pgbouncer: one("pgbouncer"),
             passphrase: None,
         }
@@ -189,6 +191,7 @@ impl Secrets {
             superuser: secret(SECRET_BYTES),
             replication: secret(SECRET_BYTES),
             rewind: secret(SECRET_BYTES),
+            settings: secret(SECRET_BYTES),
             pgbouncer: secret(SECRET_BYTES),
             passphrase: None,
         }
@@ -340,8 +343,12 @@ impl Init {
                 template.name
             ));
         }
-        if !template
-            .values("postgresql.pg_hba")
+        let mut places = ["postgresql.pg_hba", "bootstrap.dcs.postgresql.pg_hba"].into_iter();
+        let rules = places
+            .find(|key| template.has(key))
+            .map(|key| template.values(key));
+        if !rules
+            .unwrap_or_default()
             .iter()
             .any(|rule| rule.contains(MEMBERS))
         {
@@ -462,6 +469,7 @@ impl Init {
             superuser,
             replication,
             rewind,
+            settings,
             pgbouncer,
             passphrase,
         } = secrets;
@@ -527,7 +535,7 @@ impl Init {
             format!("\n# Virtual IP, assigned to {holder}.\nvip:\n  address: '{vip}'\n{role}")
         });
         let notify = if self.new.pgbouncer {
-            pgbouncer::section(pgbouncer, self.new.port(Pgbouncer::PORT))
+            pgbouncer::section(pgbouncer, self.new.port(Pgbouncer::PORT), &home)
         } else {
             String::new()
         };
@@ -578,6 +586,12 @@ bootstrap:
       use_slots: true
       parameters:
         max_connections: 200
+        archive_command: /bin/true   # nothing is archived until backups are set up
+      pg_hba:                   # {MEMBERS} stands for the addresses of all current members
+        - local all all peer
+        - hostssl all all {MEMBERS} scram-sha-256
+        - hostssl replication replicator {MEMBERS} scram-sha-256
+        - hostssl all all {clients} scram-sha-256
   initdb:
     - encoding: UTF8
     - data-checksums
@@ -588,7 +602,8 @@ postgresql:
   data_dir: '{data_dir}'
 {bin_dir}  pgpass: '{state_dir}/pgpass-{name}'
   use_unix_socket: true
-  dynamic_commands: false       # settings that run commands or control access cannot be set through the API
+  dynamic_commands: false       # settings that run commands or control access cannot be set with the API's password
+  settings_key: '{settings}'   # with this, root and postgres on a node can set them
   authentication:
     superuser:
       username: postgres
@@ -606,18 +621,12 @@ postgresql:
       sslmode: verify-full
       sslrootcert: {home}/ca.crt
   parameters:
-    archive_mode: 'on'          # with this command nothing is archived, but backups can be switched on without a restart
-    archive_command: /bin/true
+    archive_mode: 'on'          # backups can then be switched on without a restart
     unix_socket_directories: /var/run/postgresql
     password_encryption: scram-sha-256
     ssl: 'on'
     ssl_cert_file: {home}/node.crt
     ssl_key_file: {home}/node.key
-  pg_hba:                       # {MEMBERS} stands for the addresses of all current members
-    - local all all peer
-    - hostssl all all {MEMBERS} scram-sha-256
-    - hostssl replication replicator {MEMBERS} scram-sha-256
-    - hostssl all all {clients} scram-sha-256
 {backup}{proxy}{notify}{vip}",
             peer = host_port(&me.host, peer_port),
             rest = host_port(&me.host, rest_port),

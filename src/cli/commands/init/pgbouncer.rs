@@ -27,7 +27,7 @@ pub(super) fn clients(option: Option<&str>) -> Result<IpNet, CliError> {
 }
 
 /// The section of the node file.
-pub(super) fn section(password: &str, port: u16) -> String {
+pub(super) fn section(password: &str, port: u16, home: &str) -> String {
     let port_key = match port {
         Pgbouncer::PORT => String::new(),
         _ => format!("    port: {port}\n"),
@@ -41,6 +41,7 @@ notify:
 {port_key}    username: {}
     password: '{password}'   # also in pgbouncer-users.txt
     auth_query: true
+    hba_file: {home}/pgbouncer-hba.conf   # derived from pg_hba
 ",
         Pgbouncer::AUTH_USER
     )
@@ -145,7 +146,7 @@ mod tests {
             &cluster,
         )
         .unwrap();
-        let mut all = start_commands(&instance) + &section("secret", 6_452);
+        let mut all = start_commands(&instance) + &section("secret", 6_452, &instance.home());
         for file in dir.path().read_dir().unwrap() {
             all += &std::fs::read_to_string(file.unwrap().path()).unwrap();
         }
