@@ -244,6 +244,11 @@ impl Cluster {
             .collect();
         self.client.send_any(&urls, request).await
     }
+
+    /// The same, beginning with the node that has answered last. On a member, that is its own daemon.
+    pub(super) async fn send_nearest(&self, request: &ApiRequest<'_>) -> Result<ApiResponse, CliError> {
+        self.client.send_any(&[], request).await
+    }
 }
 
 /// The best `/cluster` document.

@@ -6,6 +6,7 @@ use crate::cli::{Cluster, CommandStatus, Console, Target, editor, patch};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
+use matriarch_core::config;
 use serde_json::{Map, Value};
 use similar::TextDiff;
 use std::path::{Path, PathBuf};
@@ -93,7 +94,7 @@ impl EditConfig {
         let mut after = before.clone();
         if let Some(file) = &self.replace {
             let [new, old] = [read(file, console)?, after].map(|keys| Value::Object(keys).to_string());
-            let whole = matriarch_core::config::with_daemons_keys(&new, &old);
+            let whole = config::with_daemons_keys(&new, &old);
             after = serde_json::from_str(&whole).map_err(|why| CliError::file(file, why))?;
         }
         if let Some(file) = &self.apply {
@@ -118,6 +119,9 @@ impl EditConfig {
         after: Map<String, Value>,
     ) -> Result<(), CliError> {
         let change = patch::difference(&before, &after);
+        let [old, new] = [&before, &after].map(|keys| Value::Object(keys.clone()).to_string());
+        // Only the daemon on this machine knows who runs this command.
+        let needs_seal = !config::changed_commands(&old, &new).is_empty();
         // Merging takes 20 and "20" as equal, and it does not store every null.
         let whole = self.replace.is_some() || patch::merged(&before, &change)? != after;
         let (method, body) = if whole {
@@ -129,7 +133,12 @@ impl EditConfig {
             if_match: tag,
             ..ApiRequest::change(method, "/config", Some(&body))
         };
-        match cluster.send_any(None, &request).await? {
+        let response = if needs_seal {
+            cluster.send_nearest(&request).await?
+        } else {
+            cluster.send_any(None, &request).await?
+        };
+        match response {
             ApiResponse { status: 200, .. } => Ok(()),
             ApiResponse {
                 status: 409, text, ..

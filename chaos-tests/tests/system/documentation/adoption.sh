@@ -88,7 +88,7 @@ step own '2. Generate the node files|1' >/dev/null
 # The files of init would replace settings, which check reports.
 sed '/^postgresql:/a\  config_dir: '"$CONF" "$WORK/home/cluster1/node1/node.yml" | sed "s|/etc/matriarch|$WORK/home/cluster1/node1|" >"$WORK/unedited.yml"
 on $N1 "matriarch check $WORK/unedited.yml || true" >"$WORK/checked"
-grep -q 'own values of .*archive_command.*max_connections' "$WORK/checked" || fail "check has not warned: $(cat "$WORK/checked")"
+grep -q 'own values of .*ssl_cert_file.*max_connections' "$WORK/checked" || fail "check has not warned: $(cat "$WORK/checked")"
 step own '2. Generate the node files|2'
 step $N1 '3. Copy the configuration|1'
 step own '3. Copy the configuration|2'
