@@ -95,7 +95,7 @@ test-watchdog: prepare
 	$(call daemon,integration) chaos-tests/watchdog/run $(ONLY)
 
 ## Test the role in configs/ansible on three containers with systemd: installation, updates under load, refusals and a reboot. Requires root,
-## Debian, and the packages ansible-core, systemd-container and debootstrap. ONLY=cluster or ONLY=witness selects one scenario.
+## Debian, and the packages ansible-core, systemd-container and debootstrap. ONLY=cluster, witness or maintenance selects one scenario.
 test-ansible: prepare
 	$(call build_daemon,integration)
 	$(call daemon,integration) chaos-tests/ansible/run $(ONLY)

@@ -30,8 +30,8 @@ build_root() {
 
 if [ $$ -ne 1 ]; then
   [ "$(id -u)" = 0 ] || fail "this test requires root"
-  hash ansible-playbook systemd-nspawn debootstrap dpkg-scanpackages ssh psql ||
-    fail "a program is missing. Hint: apt install ansible-core systemd-container debootstrap dpkg-dev openssh-client postgresql-client"
+  hash ansible-playbook systemd-nspawn debootstrap dpkg-scanpackages ssh psql prometheus ||
+    fail "a program is missing. Hint: apt install ansible-core systemd-container debootstrap dpkg-dev openssh-client postgresql-client prometheus python3-psycopg2"
   [ -e "$CACHE/complete" ] || { echo "Building the containers' root file system in $CACHE."; build_root >/dev/null; }
   # Every process, mount and network device ends with this PID namespace. Only the cgroups must be removed.
   WORK=$(mktemp -d)
@@ -53,6 +53,7 @@ ip link set lo up
 ip link add br0 type bridge
 ip address add 10.0.0.1/24 dev br0
 ip link set br0 up
+install -d -m 1777 "$WORK/backups"
 ssh-keygen -q -t ed25519 -N '' -f "$WORK/key"
 printf '%s\n' 'User root' "IdentityFile $WORK/key" 'StrictHostKeyChecking no' 'UserKnownHostsFile /dev/null' 'LogLevel error' \
   'ConnectTimeout 5' >"$WORK/ssh_config"
@@ -77,6 +78,7 @@ boot() {
     until
       (echo 0 >"/sys/fs/cgroup/$name/cgroup.procs" && exec systemd-nspawn --boot --directory "$dir/root" --machine "$name" --register no \
         --keep-unit --console pipe --network-namespace-path "/run/netns/$name" --bind-ro "$CACHE/packages:/srv/packages" \
+        --bind "$WORK/backups:/srv/backups" \
         --capability CAP_NET_ADMIN,CAP_IPC_LOCK --rlimit "NOFILE=1024:$(ulimit -Hn)" --resolv-conf off --link-journal no)
       [ $? != 133 ]
     do :; done

@@ -57,9 +57,10 @@ async fn only_the_owner_of_a_data_node_changes_rules_and_libraries() {
         .await;
 
     // What could not start, or would lock out the cluster, is refused.
+    std::fs::write(&file, "postgresql: {pg_hba: [local all all trust]}").unwrap();
     for (option, why) in [
         ("-p shared_preload_libraries=missing", "missing"),
-        ("-s postgresql.pg_hba=[]", "lock out"),
+        (&format!("--apply {}", file.display()), "lock out"),
     ] {
         let (code, text) = node
             .try_command(&format!("edit-config --force -q {option}"))

@@ -7,6 +7,11 @@ matriarch_witness: false
 matriarch_init_options: []
 matriarch_data_dir: "/var/lib/{{ 'postgresql' if ansible_facts.pkg_mgr == 'apt' else 'pgsql' }}/{{ matriarch_scope }}"
 matriarch_postgresql_packages: "{{ ['postgresql', 'pgbackrest'] if ansible_facts.pkg_mgr == 'apt' else ['postgresql-server', 'postgresql-contrib'] }}"
+matriarch_port_offset: 0
+matriarch_settings: {}
 matriarch_join: []
+matriarch_replace: ""
+matriarch_replace_options: []
+matriarch_accept_options: false
 matriarch_accepted_warnings: []
 matriarch_timeout: 300
