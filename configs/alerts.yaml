@@ -91,6 +91,14 @@ groups:
           summary: "{{ $labels.scope }}: a member was added or removed"
           description: The number of members changed in the last 15 minutes.
           runbook_url: "docs/runbook.md#matriarchmemberschanged"
+      - alert: MatriarchMachineReset
+        expr: matriarch_machine_reset_timestamp_seconds > 0 and time() - matriarch_machine_reset_timestamp_seconds < 3600
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }}: the machine has restarted without a shutdown (cause: {{ $labels.cause }})"
+          description: A power failure, a kernel panic or the watchdog has reset it in the last hour.
+          runbook_url: "docs/runbook.md#matriarchmachinereset"
       - alert: MatriarchFailover
         expr: max by (scope) (matriarch_recent_failovers{window="15m"}) > 0
         for: 0s

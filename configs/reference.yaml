@@ -125,7 +125,7 @@ notify:
     port: 6432
     # A user listed in PgBouncer's admin_users. A change requires a restart of the daemon.
     username: pgbouncer
-    # Password of this user. A change requires a restart of the daemon.
+    # Password of this user.
     #password: console-secret
     # Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, and are tested through PgBouncer. A change requires a restart of the daemon.
     auth_query: false
@@ -413,6 +413,11 @@ bootstrap:
       #pg_hba: ["host all all 10.0.0.0/24 scram-sha-256"]
       # Complete contents of pg_ident.conf on all nodes. If not set, the file is not modified.
       #pg_ident: ["map os-user db-user"]
+      #password_rotation:
+        # Set while `matriarch rotate-passwords` runs.
+        #salt: a-random-text
+        # Whether all members were ready for that rotation.
+        #confirmed: true
       #callbacks:
         # Callback command for nodes that do not set postgresql.callbacks. Also applies to: on_stop, on_restart, on_reload, on_role_change.
         #on_start: /usr/local/bin/notify.sh

@@ -61,7 +61,7 @@ printf '%s\n' 'User root' "IdentityFile $WORK/key" 'StrictHostKeyChecking no' 'U
 # Creates the blank container nodeN, with the address 10.0.0.1N. It restarts when it reboots.
 boot() {
   local name=node$1 dir=$WORK/node$1
-  mkdir -p "$dir"/{upper,work,root} "/sys/fs/cgroup/$name"
+  mkdir -p "$dir"/{upper,work,root}
   mount -t overlay overlay -o "lowerdir=$CACHE/root,upperdir=$dir/upper,workdir=$dir/work" "$dir/root"
   install -D -m 600 "$WORK/key.pub" "$dir/root/root/.ssh/authorized_keys"
   echo "$name" >"$dir/root/etc/hostname"
@@ -73,6 +73,15 @@ boot() {
     ip -n "$name" address add "10.0.0.1$1/24" dev eth0
     ip -n "$name" link set eth0 up
   fi
+  power_on "$1"
+}
+
+# Starts a container that exists.
+power_on() {
+  local name=node$1 dir=$WORK/node$1
+  rm -f "$dir/down"
+  [ ! -d "/sys/fs/cgroup/$name" ] || find "/sys/fs/cgroup/$name" -depth -type d -delete
+  mkdir "/sys/fs/cgroup/$name"
   (
     set +e
     until

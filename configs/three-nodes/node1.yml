@@ -53,7 +53,7 @@ postgresql:
   pgpass: '/var/lib/matriarch/pgpass-node1'
   use_unix_socket: true
   dynamic_commands: false       # settings that run commands or control access cannot be set with the API's password
-  settings_key: 'change-me-settings-key'   # with this, root and postgres on a node can set them
+  settings_key: 'change-me-key-of-the-settings'   # with this, root and postgres on a node can set them
   authentication:
     superuser:
       username: postgres

@@ -119,6 +119,13 @@ fn primary(primacy: &Primacy) -> Option<PrimaryStatus> {
 fn change(facts: &Facts, event: &Event) -> Option<ChangeEntry> {
     let mut change = event.change.clone()?;
     change.cause = without_values(&change.cause);
+    let mut reports = facts.members.iter().map(|aged| &aged.report);
+    let reset = reports
+        .find(|it| *it.member() == change.from)
+        .and_then(|it| it.monitoring.reset);
+    if let Some(reset) = reset.filter(|it| it.change(&change.from, &facts.state) == Some(event)) {
+        change.cause += &format!("; the machine of {} {}", change.from, reset.describe());
+    }
     // It enters the replicated state only with the next command.
     let mut measured = facts
         .members

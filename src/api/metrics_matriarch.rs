@@ -207,8 +207,9 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     );
     let now_ms = facts.last_seen_s * 1_000;
     let unplanned = facts.state.events.iter().filter(|event| {
-        let is_failover =
-            |change: &PrimaryChange| !change.is_planned && event.member.as_ref() != Some(&change.from);
+        let is_failover = |change: &PrimaryChange| {
+            !change.is_planned && !change.is_drill && event.member.as_ref() != Some(&change.from)
+        };
         event.change.as_ref().is_some_and(is_failover)
     });
     let within = |minutes: u64| {
@@ -219,10 +220,23 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     };
     out.family(
         "matriarch_recent_failovers",
-        "Number of unplanned changes of primary in the last 15m and 1h; switchovers do not count.",
+        "Number of unplanned changes of primary in the last 15m and 1h; switchovers and drills do not count.",
         "gauge",
         "window",
         [("15m", within(15)), ("1h", within(60))],
+    );
+    let reset = facts.report.monitoring.reset;
+    let reset_at = |by_watchdog| {
+        reset
+            .filter(|it| it.by_watchdog == by_watchdog)
+            .map_or(0, |it| it.at_ms / 1_000)
+    };
+    out.family(
+        "matriarch_machine_reset_timestamp_seconds",
+        "When this machine came back from a restart without a shutdown, in seconds since the Unix epoch; 0 if its last restart was orderly.",
+        "gauge",
+        "cause",
+        [("unknown", reset_at(false)), ("watchdog", reset_at(true))],
     );
     if let Some(gap_ms) = facts.vitals.gap_ms {
         out.gauge(

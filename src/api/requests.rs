@@ -17,7 +17,7 @@ use super::bodies::{
 };
 use super::query::decoded;
 use super::wire::Reply;
-use crate::leader::{ClusterRequests, NodeRequests};
+use crate::leader::{CONFIG_CHANGED, ClusterRequests, NodeRequests};
 use crate::node::ProtectedSettings;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -199,6 +199,7 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             let RehearseBody { scrub } = RehearseBody::read(body)?;
             Ok(Node(NodeRequest::Rehearse { scrub }))
         }),
+        ("POST", "drill") => (Nothing, |_| Ok(Node(NodeRequest::AnnounceCrash))),
         ("POST", "restart") => (Optional, |body| {
             let request = Value::Object(body.clone()).to_string();
             Ok(Node(NodeRequest::Restart { request }))
@@ -313,26 +314,41 @@ fn configure(body: &Object, whole: bool) -> Command {
     })
 }
 
-/// The request that replaces the configuration `current` with a sealed one, if this one changes a protected entry of it.
-fn sealed(request: &ClusterRequest, current: &str, protected: &ProtectedSettings) -> Option<ClusterRequest> {
+/// The request of an owner, with a new seal if it changes a protected entry of the configuration `current`.
+fn sealed(
+    request: ClusterRequest,
+    current: &str,
+    protected: &ProtectedSettings,
+) -> Result<ClusterRequest, Refusal> {
     let ClusterRequest::Configure {
         config,
         whole,
         if_match,
         ..
-    } = request
+    } = &request
     else {
-        return None;
+        return Ok(request);
+    };
+    let change = if *whole {
+        config::with_daemons_keys(config, current)
+    } else {
+        config.clone()
+    };
+    let Ok(Some(new)) = config::amended(current, &change, *whole) else {
+        return Ok(request);
+    };
+    let sealed = protected.seal(current, &new, matriarch_base::clock::wall_ms());
+    let Some(config) = sealed.map_err(|why| refusal!(Unsuitable, "{why}"))? else {
+        return Ok(request);
     };
     if if_match
         .as_ref()
         .is_some_and(|meant| !config::is_meant(meant, current))
     {
-        return None;
+        return Err(refusal!(Conflict, "{CONFIG_CHANGED}"));
     }
-    let new = config::amended(current, config, *whole).ok()??;
-    Some(ClusterRequest::Configure {
-        config: protected.seal(current, &new, matriarch_base::clock::wall_ms())?,
+    Ok(ClusterRequest::Configure {
+        config,
         whole: true,
         if_match: Some(config::entity_tag(current)),
         is_sealed: true,
@@ -427,10 +443,10 @@ impl Verb {
         match command {
             Command::Cluster(request) => {
                 let before = cluster.config();
-                let protected = protected.as_ref().filter(|_| is_owner);
-                let request = protected
-                    .and_then(|it| sealed(&request, &before, it))
-                    .unwrap_or(request);
+                let request = match protected {
+                    Some(protected) if is_owner => sealed(request, &before, protected)?,
+                    _ => request,
+                };
                 if let ClusterRequest::Configure { config, whole, .. } = request.clone() {
                     let validated = node.ask(NodeRequest::ValidateConfig { config, whole }).await;
                     if validated.status != ResultCode::Done {

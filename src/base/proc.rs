@@ -222,6 +222,11 @@ impl Process {
     }
 }
 
+/// The kernel's identifier of this boot.
+pub fn boot_id() -> Option<String> {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+}
+
 /// The size of memory and swap, in bytes.
 pub fn total_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;

@@ -27,7 +27,13 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Configuration",
-        &["show-config", "edit-config", "member", "remove"],
+        &[
+            "show-config",
+            "edit-config",
+            "rotate-passwords",
+            "member",
+            "remove",
+        ],
     ),
     (
         "Upgrades and standby clusters",
@@ -47,7 +53,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Backups and disaster recovery",
         &["backup", "restore", "bootstrap", "recover"],
     ),
-    ("Other", &["dsn", "query", "completions", "man"]),
+    ("Other", &["dsn", "query", "report", "completions", "man"]),
 ];
 
 /// The same command with a help text that lists its subcommands by group.

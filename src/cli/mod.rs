@@ -54,7 +54,9 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 20] = [
+const MATRIARCH_ONLY: [&str; 22] = [
+    "report",
+    "rotate-passwords",
     "drain",
     "undrain",
     "rehearse",
@@ -126,6 +128,10 @@ pub enum Command {
     Drain(At<commands::drain::Drain>),
     /// End the drain of a member, and wait until the cluster can rely on it again
     Undrain(At<commands::drain::Undrain>),
+    /// Give the roles that Matriarch uses new passwords
+    RotatePasswords(At<commands::rotate_passwords::RotatePasswords>),
+    /// Collect the cluster's state and every node's logs for a bug report
+    Report(At<commands::report::Report>),
     /// Disable automatic failover (maintenance mode)
     Pause(At<commands::pause::Pause>),
     /// Resume automatic failover
@@ -239,6 +245,8 @@ impl Command {
             Self::Reinit(at) => asked!(at),
             Self::Drain(at) => asked!(at),
             Self::Undrain(at) => asked!(at),
+            Self::RotatePasswords(at) => asked!(at),
+            Self::Report(at) => asked!(at),
             Self::Pause(at) => asked!(at, true),
             Self::Resume(at) => asked!(at, false),
             Self::DemoteCluster(at) => asked!(at),

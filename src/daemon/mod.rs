@@ -12,6 +12,7 @@
 //! Raft leadership is transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
+mod boots;
 mod drain;
 #[cfg(test)]
 mod releases_test;
@@ -557,8 +558,7 @@ async fn live(
         .zip(section)
         .map(|(ops, section)| stuck_sessions::reset_after_fence(section.listen.clone(), ops.guard.watch()));
     let (notify_tasks, pgbouncer) = notify::start(
-        &config.notify,
-        &config.raft.data_dir,
+        &renewal.watch(),
         ops.as_ref().map(|ops| &ops.postgres),
         &facts.subscribe(),
         &is_shut,
@@ -599,12 +599,14 @@ async fn live(
         settings: settings_rx.clone(),
     });
     let known = facts.subscribe();
+    let this_run = boots::Run::begin(&config.raft.data_dir, &ledger.1);
     let parts = NodeParts {
         config,
         renewal: renewal.clone(),
         ops,
         ledger,
         run: crate::node::random_run(),
+        reset: this_run.reset(),
         group: group.clone(),
         member_reports: member_reports.clone(),
         held_lease,

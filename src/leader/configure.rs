@@ -16,7 +16,7 @@ use matriarch_core::text::shortened;
 const MAX_REASON_BYTES: usize = 2_048;
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
-const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
+pub const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
 
 /// The remedy for a change of a protected setting by another client.
 pub const SEAL_HINT: &str = "run `matriarch edit-config` on a data node, as root or as the daemon's user";

@@ -24,7 +24,7 @@ mod peers_test;
 mod requests;
 mod switchover_outcome;
 
-pub use configure::SEAL_HINT;
+pub use configure::{CONFIG_CHANGED, SEAL_HINT};
 pub use driver::{run, watch_lead, watch_state};
 pub use forwarded::ForwardedRequests;
 pub use matriarch_core::leader::reports;

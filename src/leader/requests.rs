@@ -226,6 +226,7 @@ impl ClusterRequests {
                 reason,
                 write_pauses: Vec::new(),
                 had_weak_commits: false,
+                is_drill: false,
                 at_ms: clock::wall_ms(),
                 act: *act,
             };

@@ -47,6 +47,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::Level;
 
+/// For how long after its announcement a crash counts as that of a drill, ms.
+const DRILL_MS: u64 = 10_000;
 /// Interval at which the lease is renewed while the ledger is being written.
 const WRITING: Duration = Duration::from_millis(100);
 /// Longest time for which the lease is renewed while the ledger is being written, ms.
@@ -112,6 +114,8 @@ pub struct NodeParts {
     pub proxy: watch::Receiver<Option<ProxyStatus>>,
     /// Whether the proxy runs and listens.
     pub proxy_lives: watch::Receiver<bool>,
+    /// Set if the machine has restarted without stopping the daemon.
+    pub reset: Option<matriarch_core::cluster::MachineReset>,
     /// The process ID of the proxy.
     pub proxy_pid: watch::Receiver<Option<i32>>,
     /// The instances of `notify.pgbouncer`.
@@ -183,6 +187,8 @@ pub struct Driver {
     tickets: BTreeMap<u64, oneshot::Sender<cluster::RequestResult>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
     effective: (Arc<Settings>, Arc<Effective>),
+    /// The epoch whose crash `matriarch drill` has announced, and until when that holds.
+    drill: Option<(cluster::Epoch, cluster::Moment)>,
     gap: Gap,
     /// When this daemon started to listen to the others.
     begun: Moment,
@@ -244,6 +250,7 @@ impl Driver {
             backups: BackupTask::start(&Handle::current()),
             tickets: BTreeMap::new(),
             effective: (Arc::default(), Arc::default()),
+            drill: None,
             gap: Gap::default(),
             begun: clock::now(),
             workers: Handle::current(),
@@ -404,6 +411,14 @@ impl Driver {
                     .spawn(async move { answer.send(requests::check_switchover(observed, ops).await) });
                 Event::Observe
             }
+            NodeRequest::AnnounceCrash => {
+                self.drill = Some((observed.state.epoch, observed.now.plus(DRILL_MS)));
+                let _ = answer.send(cluster::RequestResult::text(
+                    cluster::ResultCode::Done,
+                    "crash announced",
+                ));
+                Event::Observe
+            }
             NodeRequest::Rehearse { scrub } => {
                 self.monitor.rehearse(scrub, observed.now);
                 let _ = answer.send(cluster::RequestResult::text(
@@ -473,6 +488,11 @@ impl Driver {
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             write_pause: self.gap.measured,
+            drill: self
+                .drill
+                .filter(|(_, until)| clock::now() < *until)
+                .map(|(epoch, _)| epoch),
+            reset: parts.reset,
             measurements: None,
             access: ops.map(|_| ClientAccess {
                 read_only_port: parts.config.read_only_port(),

@@ -65,10 +65,12 @@ impl ProtectedSettings {
     }
 
     /// As [`SealKeys::amend`]; `None` also without a key.
-    pub fn seal(&self, current: &str, new: &str, wall_ms: u64) -> Option<String> {
-        self.keys
-            .as_ref()?
-            .amend(&self.in_force.latest(), current, new, wall_ms)
+    ///
+    /// # Errors
+    /// As there.
+    pub fn seal(&self, current: &str, new: &str, wall_ms: u64) -> Result<Option<String>, config::Invalid> {
+        let amend = |keys: &SealKeys| keys.amend(&self.in_force.latest(), current, new, wall_ms);
+        self.keys.as_ref().map_or(Ok(None), amend)
     }
 }
 
@@ -102,9 +104,9 @@ mod tests {
             apply(&protected, &rules("unsealed")),
             (String::new(), String::new())
         );
-        let old = protected.seal("{}", &rules("old"), 0).unwrap();
+        let old = protected.seal("{}", &rules("old"), 0).unwrap().unwrap();
         assert_eq!(apply(&protected, &old).0, "old");
-        let new = protected.seal(&old, &rules("new"), 0).unwrap();
+        let new = protected.seal(&old, &rules("new"), 0).unwrap().unwrap();
         assert_eq!(apply(&protected, &new), ("new".to_owned(), String::new()));
         let restarted = ProtectedSettings::open(&node).unwrap();
         for forged in [&old, "{}", &new.replace("new", "forged")] {

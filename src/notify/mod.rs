@@ -33,15 +33,15 @@ pub use states::PgbouncerStates;
 
 use crate::log::WarnOnce;
 use access_rules::AccessRules;
+use futures_util::future::OptionFuture;
 use haproxy::HaproxyClient;
 use matriarch_base::clock;
 use matriarch_core::cluster::Facts;
-use matriarch_core::config::Notify;
+use matriarch_core::config::{Config, SocketAddress};
 use matriarch_postgres::Postgres;
 use matriarch_watch::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
 use states::Publisher;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -55,40 +55,66 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type FactsReceiver = watch::Receiver<Option<Arc<Facts>>>;
 
-/// Starts a task for each configured HAProxy and PgBouncer; the tasks end soon after `stopped` becomes true. `dir` is the Raft
-/// directory.
+/// Starts a task for each configured HAProxy and PgBouncer; the tasks end soon after `stopped` becomes true.
 pub fn start(
-    notify: &Notify,
-    dir: &Path,
+    config: &watch::Receiver<Arc<Config>>,
     postgres: Option<&Postgres>,
     facts: &FactsReceiver,
     stopped: &watch::Receiver<bool>,
 ) -> (Vec<JoinHandle<()>>, watch::Receiver<PgbouncerStates>) {
+    let notify = config.latest().notify.clone();
     let balancers = notify.haproxy.iter().flat_map(HaproxyClient::from_config);
     let mut tasks: Vec<_> = balancers
         .map(|balancer| tokio::spawn(balancer.run(facts.clone(), stopped.clone())))
         .collect();
     let (sender, states) = watch::channel(PgbouncerStates::default());
-    if let Some(section) = &notify.pgbouncer {
-        for address in &section.addresses {
-            let publisher = Publisher::new(&sender, address);
-            let client = PgbouncerClient::new(section, address, dir, publisher.clone());
-            let rules = postgres.zip(section.hba_file.clone());
+    for address in notify.pgbouncer.iter().flat_map(|section| &section.addresses) {
+        let pooler = Pooler {
+            publisher: Publisher::new(&sender, address),
+            address: address.clone(),
+            postgres: postgres.cloned(),
+            facts: facts.clone(),
+            stopped: stopped.clone(),
+        };
+        tasks.push(tokio::spawn(pooler.run(config.clone())));
+    }
+    (tasks, states)
+}
+
+/// The work for one PgBouncer.
+struct Pooler {
+    publisher: Publisher,
+    address: SocketAddress,
+    postgres: Option<Postgres>,
+    facts: FactsReceiver,
+    stopped: watch::Receiver<bool>,
+}
+
+impl Pooler {
+    /// Begins again with each new password, like a daemon that has restarted.
+    async fn run(self, mut config: watch::Receiver<Arc<Config>>) {
+        loop {
+            let current = config.latest();
+            let Some(section) = &current.notify.pgbouncer else {
+                return;
+            };
+            let (address, publisher) = (&self.address, &self.publisher);
+            let client = PgbouncerClient::new(section, address, &current.raft.data_dir, publisher.clone());
+            let rules = self
+                .postgres
+                .as_ref()
+                .zip(section.hba_file.clone().filter(|_| section.auth_query));
             let rules = rules.map(|(postgres, file)| {
                 AccessRules::new(section, address, postgres).run(file, publisher.clone())
             });
-            let monitor = monitor::run(section.clone(), address.clone(), facts.clone(), publisher);
-            let commands = client.run(facts.clone(), stopped.clone());
-            tasks.push(tokio::spawn(async {
-                tokio::select! {
-                    () = commands => {}
-                    () = monitor => {}
-                    Some(()) = futures_util::future::OptionFuture::from(rules) => {}
-                }
-            }));
+            tokio::select! {
+                () = client.run(self.facts.clone(), self.stopped.clone()) => return,
+                () = monitor::run(section.clone(), address.clone(), self.facts.clone(), publisher.clone()) => return,
+                Some(()) = OptionFuture::from(rules) => return,
+                Ok(_) = config.when(|new| new.notify != current.notify) => {}
+            }
         }
     }
-    (tasks, states)
 }
 
 /// The status by the newest facts, if there are any.

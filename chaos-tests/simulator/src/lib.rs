@@ -352,6 +352,7 @@ fn initial_state(world: &World, config: &str) -> State {
             reason: String::new(),
             write_pauses: Vec::new(),
             had_weak_commits: false,
+            is_drill: false,
             at_ms: 0,
             act,
         };

@@ -68,6 +68,7 @@ pub fn propose(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State
         reason: String::new(),
         write_pauses: Vec::new(),
         had_weak_commits: false,
+        is_drill: false,
         at_ms: 0,
         act,
     };

@@ -549,3 +549,66 @@ async fn pgbouncer_follows_the_clusters_access_rules() {
     assert!(!is_admitted(1).await && !is_admitted(2).await);
     pooled.await_condition(None).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_passwords_are_rotated_without_an_error_for_clients() {
+    let Some(pooled) = Pooled::start(3, false).await else {
+        return;
+    };
+    let cluster = &pooled.cluster;
+    let primary = cluster.await_converged(RETURN_S).await;
+    let node = &cluster.nodes[cluster.others(primary)[0]];
+    let files = || {
+        Vec::from_iter(
+            cluster
+                .nodes
+                .iter()
+                .map(|node| std::fs::read_to_string(node.file()).unwrap()),
+        )
+    };
+
+    // Nothing changes unless every node can follow.
+    let before = files();
+    let users = cluster.nodes[primary].dir.join("pgbouncer-users.txt");
+    let kept = users.with_extension("kept");
+    std::fs::rename(&users, &kept).unwrap();
+    let (code, text) = node.try_command("rotate-passwords --force").await;
+    assert!(
+        code == 1 && text.contains("no password was changed") && text.contains("pgbouncer-users.txt"),
+        "{text}"
+    );
+    std::fs::rename(&kept, &users).unwrap();
+    assert_eq!(files(), before);
+    for node in 0..3 {
+        pooled.await_login(node).await;
+    }
+
+    let is_done = AtomicBool::new(false);
+    let rotate = async {
+        node.command("rotate-passwords --force").await;
+        is_done.store(true, Relaxed);
+    };
+    let log_in = async |node| {
+        while !is_done.load(Relaxed) {
+            bounded(
+                pooled
+                    .client(node)
+                    .await
+                    .batch_execute("SELECT place('orders', 1)"),
+            )
+            .await
+            .unwrap();
+        }
+    };
+    let all = async { tokio::join!(rotate, log_in(0), log_in(1), log_in(2)) };
+    let (_, errors) = pooled.under_load("a rotation", all).await;
+    assert!(errors.is_empty(), "{errors:?}");
+    for (node, text) in cluster.nodes.iter().zip(files()) {
+        let refused = node.postgres.sql("SELECT 1").await.unwrap_err();
+        assert!(refused.contains("password authentication failed"), "{refused}");
+        assert!(!text.contains(PASSWORD), "{text}");
+    }
+    let is_healthy = async || node.try_command("rehearse").await.0 == 0;
+    cluster.until("a healthy cluster", RETURN_S, is_healthy).await;
+    node.command("switchover --force").await;
+}

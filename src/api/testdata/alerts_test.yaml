@@ -40,6 +40,17 @@ tests:
         eval_time: 25m
         exp_samples: [{labels: '{alertname="MatriarchFailoversRepeat"}', value: 1}]
 
+  - name: a reset of a machine is reported for an hour
+    interval: 1m
+    input_series:
+      - {series: 'matriarch_machine_reset_timestamp_seconds{scope="main", name="a", cause="watchdog"}', values: 0x9 600x70}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 9m}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="MatriarchMachineReset"}', value: 1}]
+      - {expr: ALERTS, eval_time: 75m}
+
   - name: two holders of the virtual IP, and a new member
     interval: 1m
     input_series:

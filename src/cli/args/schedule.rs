@@ -40,7 +40,8 @@ fn parse_in(text: &str, now: &ZonedDateTime) -> Result<Option<String>, CliError>
     Ok(Some(iso(&moment)))
 }
 
-fn read(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
+/// A time as an operator types it.
+pub(crate) fn read(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     if let Ok(time) = text.parse::<Time>()
         && text.contains(':')
         && text.len() <= "hh:mm:ss".len()

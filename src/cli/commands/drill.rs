@@ -497,6 +497,11 @@ impl Run {
             }
             Action::Crash => {
                 console.note(&format!("Killing PostgreSQL on {from}"));
+                // Without it, as with an older daemon, the crash only raises an alert.
+                let _ = self
+                    .cluster
+                    .send_any(None, &ApiRequest::change(Method::POST, "/drill", None))
+                    .await;
                 self.postgres.kill_postmaster(false).map_err(failed)?;
                 "crash"
             }

@@ -121,7 +121,8 @@ impl EditConfig {
         let change = patch::difference(&before, &after);
         let [old, new] = [&before, &after].map(|keys| Value::Object(keys.clone()).to_string());
         // Only the daemon on this machine knows who runs this command.
-        let needs_seal = !config::changed_commands(&old, &new).is_empty();
+        let needs_seal = !config::changed_commands(&old, &new).is_empty()
+            || change.contains_key(matriarch_core::cluster::SEAL);
         // Merging takes 20 and "20" as equal, and it does not store every null.
         let whole = self.replace.is_some() || patch::merged(&before, &change)? != after;
         let (method, body) = if whole {

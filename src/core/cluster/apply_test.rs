@@ -27,6 +27,7 @@ fn command(act: Act, expected: Option<Revision>) -> Command {
         reason: String::new(),
         write_pauses: Vec::new(),
         had_weak_commits: false,
+        is_drill: false,
         at_ms: 0,
         act,
     }
@@ -511,6 +512,7 @@ fn the_record_of_an_unplanned_restart_depends_on_synchronous_commit() {
         assert_eq!(change.may_lose_commits, may_lose, "{config}");
         let weak = Command {
             had_weak_commits: true,
+            is_drill: false,
             ..command(restart("a", 1), None)
         };
         history::record(&state, &mut next, &weak);

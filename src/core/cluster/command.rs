@@ -42,6 +42,9 @@ pub struct Command {
     /// Whether the primary, when it was last measured, could acknowledge commits that its standbys or its disk lacked; for people.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_weak_commits: bool,
+    /// Whether `matriarch drill` has killed the primary; for people.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drill: bool,
     /// The change.
     pub act: Act,
 }

@@ -64,6 +64,9 @@ pub struct PrimaryChange {
     pub from: MemberName,
     /// Whether an operator or a procedure has asked for it.
     pub is_planned: bool,
+    /// Whether it is the crash of `matriarch drill`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_drill: bool,
     /// What has started it.
     pub cause: String,
     /// Whether the new primary may lack commits that the former one has acknowledged.
@@ -239,9 +242,13 @@ fn change(old: &State, new: &State, command: &Command) -> Option<PrimaryChange> 
     if causes.is_empty() || origin == Origin::Restart {
         causes.push(&command.reason);
     }
+    if command.is_drill {
+        causes.insert(0, "a drill");
+    }
     Some(PrimaryChange {
         from: from.clone(),
         is_planned,
+        is_drill: command.is_drill,
         cause: causes.join("; "),
         may_lose_commits,
         pause_ms: None,

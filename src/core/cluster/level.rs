@@ -58,7 +58,7 @@ impl Leveled for ClusterRequest {
 impl Leveled for NodeRequest {
     fn level(&self) -> u16 {
         match self {
-            Self::Rehearse { .. } => 2,
+            Self::Rehearse { .. } | Self::AnnounceCrash => 2,
             _ => FIRST_LEVEL,
         }
     }

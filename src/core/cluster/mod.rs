@@ -30,6 +30,7 @@ pub mod procedure;
 pub mod remote;
 pub mod report;
 pub mod request;
+mod rotation;
 pub mod schedule;
 pub mod self_test;
 pub mod settings;
@@ -66,8 +67,9 @@ pub use local_observations::{
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
-    ArchiverStatus, Archiving, ClientAccess, ClientTls, Collations, Installation, Measurements, Monitoring,
-    PgbouncerStatus, ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage, VipFailure,
+    ArchiverStatus, Archiving, ClientAccess, ClientTls, Collations, Installation, MachineReset, Measurements,
+    Monitoring, PgbouncerStatus, ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage,
+    VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
@@ -88,6 +90,7 @@ pub use request::{
     ClusterRequest, DrainRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest,
     SwitchoverRequest, UpgradeRequest,
 };
+pub use rotation::{PasswordRotation, RotationStage, RotationStatus};
 pub use self_test::{FAILED_MS, LASTING_MS, SelfTests, Test, TestProblem};
 pub use settings::{
     CopyCommand, CrossSite, Drain, PermanentSlot, PostgresSettings, ReplicaMethods, SEAL, Settings, Shared,

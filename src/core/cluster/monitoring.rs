@@ -39,6 +39,52 @@ pub struct Monitoring {
     /// What it offers to clients besides PostgreSQL's port and the proxy's for writers; `None` for a witness.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<ClientAccess>,
+    /// The epoch whose primary `matriarch drill` is about to kill, or has just killed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Epoch>,
+    /// Set if its machine has restarted without stopping the daemon.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reset: Option<MachineReset>,
+}
+
+/// See [`Monitoring::reset`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineReset {
+    /// When the daemon started afterward, milliseconds since 1970.
+    pub at_ms: u64,
+    /// Whether a watchdog's driver says that it has reset the machine.
+    pub by_watchdog: bool,
+    /// The last epoch in which the member had been primary.
+    pub epoch: Epoch,
+    /// The newest timeline that it had reached.
+    pub timeline: Option<super::Timeline>,
+}
+
+impl MachineReset {
+    /// What has happened to the machine.
+    pub fn describe(&self) -> &'static str {
+        if self.by_watchdog {
+            "was reset by its watchdog"
+        } else {
+            "has restarted without a shutdown"
+        }
+    }
+
+    /// The change of primary that has replaced `member` unexpectedly, if it had not rejoined before this reset.
+    pub fn change<'a>(&self, member: &MemberName, state: &'a super::State) -> Option<&'a super::Event> {
+        let event = state
+            .events
+            .iter()
+            .find(|it| it.epoch > self.epoch && it.change.is_some())?;
+        let mut followed = state
+            .timelines
+            .iter()
+            .filter(|it| Some(it.timeline) <= self.timeline);
+        let has_rejoined = followed.any(|it| it.epoch >= event.epoch);
+        let change = event.change.as_ref()?;
+        (change.from == *member && !change.is_planned && !has_rejoined).then_some(event)
+    }
 }
 
 /// See [`Monitoring::access`].
@@ -164,6 +210,9 @@ pub struct Measurements {
     /// `None` without data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubStatus>,
+    /// Its part in a rotation of the passwords.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<super::RotationStatus>,
     /// The settings that must be the same on all members with data, because a failover would otherwise change them.
     pub shared_settings: BTreeMap<String, String>,
     /// Why a measurement has failed.

@@ -226,6 +226,8 @@ pub enum NodeRequest {
         /// Also verifies the checksums of all pages.
         scrub: bool,
     },
+    /// Tells this primary that `matriarch drill` is about to kill its server, so that the history can say so.
+    AnnounceCrash,
     /// Compares the rows of this primary with those of its target instance.
     CompareVersions,
     /// Sends a piece of what an upgrade in place has changed, in base64.

@@ -218,6 +218,11 @@ macro_rules! settings_table {
                 the file is not modified."]
             pg_ident: Option<Vec<String>> = reader.lines(key);
 
+            ["password_rotation.salt", Secret, Optional("a-random-text"), "Set while `matriarch rotate-passwords` runs."];
+            ["password_rotation.confirmed", Flag, Optional("true"), "Whether all members were ready for that rotation."];
+            /// The rotation of the passwords that is under way.
+            rotation: Option<crate::cluster::PasswordRotation> = rotation(reader);
+
             ["callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Command, Optional("/usr/local/bin/notify.sh"), "Callback \
                 command for nodes that do not set postgresql.callbacks."];
             ["pre_promote", Command, Optional("/usr/local/bin/may-i.sh"), "Default for nodes that do not set postgresql.pre_promote."];

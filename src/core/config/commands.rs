@@ -60,6 +60,7 @@ pub fn without_commands(settings: &mut Settings) {
     keep(&mut postgresql.recovery_conf);
     postgresql.pg_hba = None;
     postgresql.pg_ident = None;
+    postgresql.rotation = None;
     postgresql.shared = Shared {
         detached_repo: postgresql.shared.detached_repo,
         ..Shared::default()

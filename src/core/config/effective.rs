@@ -206,7 +206,10 @@ pub fn overridden_settings(
     let dynamic = &settings.postgresql;
     let local: BTreeMap<_, _> = operator_parameters(&config.parameters).collect();
     let unverified = settings.unverified.iter();
-    let mut found = Vec::from_iter(unverified.map(|key| format!("{key} (no valid seal)")));
+    let mut found = Vec::from_iter(
+        unverified
+            .map(|key| format!("{key} (not in force, because settings_seal is invalid or outdated here)")),
+    );
     for (name, value) in operator_parameters(&dynamic.parameters) {
         // It only stands in for a real command.
         if name == "archive_command" && super::backup::discards(&value) {

@@ -67,7 +67,7 @@ section! {
     ["username", Text, Default("pgbouncer"), "A user listed in PgBouncer's admin_users."].fixed()
     username: String = reader.text(key).unwrap_or_default();
 
-    ["password", Secret, Optional("console-secret"), "Password of this user."].fixed()
+    ["password", Secret, Optional("console-secret"), "Password of this user."]
     password: Option<Secret> = reader.secret(key);
 
     ["auth_query", Flag, Default("false"), "Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. \
@@ -133,8 +133,8 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
         let message = format!("\"{name}\" is not a valid PgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
-    let mut pgbouncer = Pgbouncer::read_fields(reader, databases);
-    if !pgbouncer.auth_query && pgbouncer.hba_file.take().is_some() {
+    let pgbouncer = Pgbouncer::read_fields(reader, databases);
+    if !pgbouncer.auth_query && pgbouncer.hba_file.is_some() {
         reader.warn(
             "notify.pgbouncer.hba_file",
             "has no effect without notify.pgbouncer.auth_query",

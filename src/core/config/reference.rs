@@ -228,7 +228,7 @@ fn the_code_reads_exactly_the_keys_in_the_table() {
     let odd: Vec<String> = texts(&reader.warnings)
         .into_iter()
         .filter(|text| {
-            !["callbacks", "watchdog", "crlfile"]
+            !["callbacks", "watchdog", "crlfile", "hba_file"]
                 .iter()
                 .any(|word| text.contains(word))
         })

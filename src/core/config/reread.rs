@@ -55,7 +55,12 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
         _ => fixed.restore("postgresql", &old.postgresql, &mut new.postgresql),
     }
     fixed.restore("vip", &old.vip, &mut new.vip);
+    let password = old.notify.pgbouncer.as_ref().zip(new.notify.pgbouncer.as_mut());
+    let password = password.map(|(old, new)| std::mem::replace(&mut new.password, old.password.clone()));
     fixed.restore("notify", &old.notify, &mut new.notify);
+    if let Some((section, password)) = new.notify.pgbouncer.as_mut().zip(password) {
+        section.password = password;
+    }
     ReloadedConfig {
         config: new,
         needs_restart,

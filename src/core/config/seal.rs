@@ -10,6 +10,7 @@
 
 use super::commands::{is_allowed_parameter, is_allowed_path};
 use super::model::Config;
+use super::problem::Invalid;
 use super::secret::Secret;
 use crate::cluster::{SEAL, Settings};
 use hmac::{Hmac, KeyInit, Mac};
@@ -50,7 +51,7 @@ impl Sealed {
             .extend(from.parameters.into_iter().filter(is_protected));
         to.recovery_conf
             .extend(from.recovery_conf.into_iter().filter(is_protected));
-        (to.pg_hba, to.pg_ident) = (from.pg_hba, from.pg_ident);
+        (to.pg_hba, to.pg_ident, to.rotation) = (from.pg_hba, from.pg_ident, from.rotation);
         let detached_repo = to.shared.detached_repo;
         to.shared = from.shared;
         to.shared.detached_repo = detached_repo;
@@ -97,20 +98,40 @@ impl SealKeys {
     }
 
     /// The configuration `new`, which an owner has made of `current`, sealed; `None` if it changes no protected entry. Only those changes are
-    /// added to `in_force`, so that no entry takes effect which someone else has put there.
-    pub fn amend(&self, in_force: &Sealed, current: &str, new: &str, wall_ms: u64) -> Option<String> {
-        let (before, new) = (entries(&parsed(current)), parsed(new));
-        let after = entries(&new);
+    /// added to `in_force`, so that no entry takes effect which someone else has put there. A change of the seal itself asks for a seal of all entries.
+    ///
+    /// # Errors
+    /// This node has verified no version, although there is one, so the other entries would be lost.
+    pub fn amend(
+        &self,
+        in_force: &Sealed,
+        current: &str,
+        new: &str,
+        wall_ms: u64,
+    ) -> Result<Option<String>, Invalid> {
+        let is_verified = *in_force != Sealed::default() || self.verify(current).is_some();
+        let (current, new) = (parsed(current), parsed(new));
+        let (before, after) = (entries(&current), entries(&new));
         let mut next = in_force.clone();
         // The time keeps the numbers rising if the newest version is lost with the Raft log.
         next.serial = in_force.serial.saturating_add(1).max(wall_ms);
-        for path in changed(&before, &after) {
-            match after.get(path) {
-                Some(value) => next.entries.insert(path.clone(), value.clone()),
-                None => next.entries.remove(path),
-            };
+        if current.get(SEAL) != new.get(SEAL) {
+            next.entries = after;
+        } else if before == after {
+            return Ok(None);
+        } else if current.get(SEAL).is_some() && !is_verified {
+            return Err(Invalid::new(
+                "this node's postgresql.settings_key does not verify settings_seal. Hint: use another node, or correct the key",
+            ));
+        } else {
+            for path in changed(&before, &after) {
+                match after.get(path) {
+                    Some(value) => next.entries.insert(path.clone(), value.clone()),
+                    None => next.entries.remove(path),
+                };
+            }
         }
-        (before != after).then(|| self.seal(new, &next))
+        Ok(Some(self.seal(new, &next)))
     }
 
     fn seal(&self, config: Value, version: &Sealed) -> String {
@@ -121,20 +142,44 @@ impl SealKeys {
         };
         let mac = self.secrets.first().and_then(|secret| self.mac(secret, &version));
         if let Some((keys, mac)) = config.as_object_mut().zip(mac) {
-            let tag = mac.finalize().into_bytes();
-            let digits = String::from_iter(tag.iter().map(|byte| format!("{byte:02x}")));
-            keys.insert(SEAL.to_owned(), format!("{}:{digits}", version.serial).into());
+            keys.insert(
+                SEAL.to_owned(),
+                format!("{}:{}", version.serial, digits(mac)).into(),
+            );
         }
         config.to_string()
     }
 
     fn mac(&self, secret: &Secret, version: &Sealed) -> Option<Hmac<Sha256>> {
-        let mut message = json!([SEAL, self.scope, version.serial, Vec::from_iter(&version.entries)]);
-        message.sort_all_objects();
-        let mut mac = Hmac::new_from_slice(secret.reveal().as_bytes()).ok()?;
-        mac.update(message.to_string().as_bytes());
-        Some(mac)
+        mac(
+            secret,
+            json!([SEAL, self.scope, version.serial, Vec::from_iter(&version.entries)]),
+        )
     }
+
+    /// Hexadecimal digits that only the holders of the first key can compute.
+    pub(super) fn derive(&self, purpose: &[&str]) -> String {
+        let mac = self
+            .secrets
+            .first()
+            .and_then(|secret| mac(secret, json!(["derived", self.scope, purpose])));
+        mac.map(digits).unwrap_or_default()
+    }
+}
+
+fn mac(secret: &Secret, mut message: Value) -> Option<Hmac<Sha256>> {
+    message.sort_all_objects();
+    let mut mac = Hmac::new_from_slice(secret.reveal().as_bytes()).ok()?;
+    mac.update(message.to_string().as_bytes());
+    Some(mac)
+}
+
+fn digits(mac: Hmac<Sha256>) -> String {
+    mac.finalize()
+        .into_bytes()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 impl Config {
@@ -252,7 +297,10 @@ mod tests {
     /// The configuration after an owner's change, and its version.
     fn sealed(in_force: &Sealed, config: &str, change: &str) -> (String, Sealed) {
         let keys = keys("c", &["k"]);
-        let text = keys.amend(in_force, config, &edit(config, change), 0).unwrap();
+        let text = keys
+            .amend(in_force, config, &edit(config, change), 0)
+            .unwrap()
+            .unwrap();
         let version = keys.verify(&text).unwrap();
         (text, version)
     }
@@ -267,7 +315,7 @@ mod tests {
         );
         assert_eq!(ours.verify(&harmless).as_ref(), Some(&version));
         assert_eq!(changed_under_seal(&config, &harmless), [""; 0]);
-        assert_eq!(ours.amend(&version, &config, &harmless, 0), None);
+        assert_eq!(ours.amend(&version, &config, &harmless, 0), Ok(None));
         assert_eq!(ours.verify(&ours.text(&version)).as_ref(), Some(&version));
         for change in [
             LIBRARY,
@@ -283,6 +331,16 @@ mod tests {
         assert_eq!(ours.verify(&config.replace("\"1:", "\"2:")), None);
         assert_eq!(keys("c", &["other"]).verify(&config), None);
         assert_eq!(keys("other", &["k"]).verify(&config), None);
+    }
+
+    #[test]
+    fn another_key_seals_only_on_request_and_then_keeps_every_entry() {
+        let (config, _) = sealed(&Sealed::default(), "{}", RULES);
+        let other = keys("c", &["other"]);
+        let amend = |change| other.amend(&Sealed::default(), &config, &edit(&config, change), 0);
+        assert!(amend(LIBRARY).is_err());
+        let renewed = amend(r#"{"settings_seal": "new"}"#).unwrap().unwrap();
+        assert_eq!(other.verify(&renewed).unwrap().differences(&config), [""; 0]);
     }
 
     #[test]

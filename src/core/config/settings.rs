@@ -142,6 +142,12 @@ fn drained(reader: &mut Reader, key: &str) -> BTreeMap<MemberName, Drain> {
     })
 }
 
+fn rotation(reader: &mut Reader) -> Option<crate::cluster::PasswordRotation> {
+    let is_confirmed = reader.flag("bootstrap.dcs.postgresql.password_rotation.confirmed");
+    let salt = reader.text("bootstrap.dcs.postgresql.password_rotation.salt")?;
+    Some(crate::cluster::PasswordRotation { salt, is_confirmed })
+}
+
 fn sync_mode(reader: &mut Reader, key: &str) -> SyncMode {
     match reader.choice(key) {
         Some("on") => SyncMode::On,

@@ -98,14 +98,7 @@ impl NodeTemplate {
                     .with_host(old, host)
                     .ok_or_else(|| refuse(key, "names a different host than raft.self_addr, so it cannot be adapted for the new node"))?
             };
-            let line = node
-                .place
-                .line
-                .and_then(|line| lines.get_mut(line.checked_sub(1)?));
-            if let Some((at, line)) = line.and_then(|line| Some((line.split(" #").next()?.rfind(old)?, line)))
-            {
-                line.replace_range(at..at + old.len(), &new);
-            }
+            replace_in_line(&mut lines, node, &new);
             expected.set(key, node.place.scalar(new, node.is_plain()));
         }
         let key = "raft.partner_addrs";
@@ -135,6 +128,19 @@ impl NodeTemplate {
         }
     }
 
+    /// The text with these values of existing keys; `None` if one is not written in a plain way.
+    pub fn with_values(&self, values: &BTreeMap<String, &str>) -> Option<String> {
+        let mut lines: Vec<String> = self.text.split_inclusive('\n').map(str::to_owned).collect();
+        let mut expected = self.root.clone();
+        for (key, new) in values {
+            let node = self.root.at(key)?;
+            replace_in_line(&mut lines, node, new)?;
+            expected.set(key, node.place.scalar((*new).to_owned(), node.is_plain()));
+        }
+        let text = lines.concat();
+        (Self::parse(Path::new(""), &text).ok()?.root.json() == expected.json()).then_some(text)
+    }
+
     /// An address of this node with another host; `None` if it names a host that cannot be replaced.
     fn with_host(&self, address: &str, host: &str) -> Option<String> {
         if address == self.host {
@@ -150,6 +156,14 @@ impl NodeTemplate {
             _ => Some(address.to_owned()),
         }
     }
+}
+
+/// Replaces the text of a scalar, where it is last on its line but for a comment.
+fn replace_in_line(lines: &mut [String], node: &Node, new: &str) -> Option<()> {
+    let (old, line) = (node.text()?, lines.get_mut(node.place.line?.checked_sub(1)?)?);
+    let at = line.split(" #").next()?.rfind(old)?;
+    line.replace_range(at..at + old.len(), new);
+    Some(())
 }
 
 #[cfg(test)]

@@ -197,6 +197,7 @@ pub(crate) fn apply_act(scenario: &mut Scenario, rule: &str, act: crate::cluster
         reason: String::new(),
         write_pauses: Vec::new(),
         had_weak_commits: false,
+        is_drill: false,
         at_ms: 0,
         act,
     };

@@ -56,6 +56,7 @@ fn agree(state: &mut State, act: Act) {
         reason: String::new(),
         write_pauses: Vec::new(),
         had_weak_commits: false,
+        is_drill: false,
         at_ms: 0,
         act,
     };

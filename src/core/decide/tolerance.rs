@@ -91,6 +91,7 @@ pub fn outage_without(
                 reason,
                 write_pauses: Vec::new(),
                 had_weak_commits: false,
+                is_drill: false,
                 at_ms: 0,
                 act,
             },

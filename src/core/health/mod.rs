@@ -140,6 +140,9 @@ pub struct MemberHealth {
     /// How long ago the last scrub began that its running server has completed, milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_age_ms: Option<u64>,
+    /// Its part in a rotation of the passwords.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<crate::cluster::RotationStatus>,
     /// The results of its self-tests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub self_tests: Option<crate::cluster::SelfTests>,
@@ -397,6 +400,7 @@ impl<'a> Evidence<'a> {
             proxy: report.and_then(|report| Some(report.proxy.as_ref()?.to_string())),
             has_pgbouncer: report.is_some_and(|report| report.monitoring.pgbouncer.is_some()),
             site: state.site(name).map(str::to_owned),
+            rotation: report.and_then(measurements).and_then(|all| all.rotation.clone()),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
             capabilities: report.map_or_else(Vec::new, |report| {

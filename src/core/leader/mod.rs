@@ -185,6 +185,7 @@ impl Core {
                     reason,
                     write_pauses: evaluation.write_pauses.clone(),
                     had_weak_commits: evaluation.had_weak_commits,
+                    is_drill: evaluation.is_drill,
                     at_ms: observation.wall_ms,
                     act,
                 })));
@@ -391,6 +392,7 @@ mod tests {
             is_vip_vacant: false,
             write_pauses: Vec::new(),
             had_weak_commits: false,
+            is_drill: false,
         }
     }
 

@@ -63,6 +63,8 @@ struct Inner {
     overruled: Option<Epoch>,
     /// See [`crate::cluster::Command::had_weak_commits`]. The reports of a primary that has crashed no longer show it.
     had_weak_commits: bool,
+    /// See [`crate::cluster::Command::is_drill`].
+    is_drill: bool,
     leader_status: LeaderStatus,
 }
 
@@ -253,6 +255,8 @@ pub struct Evaluation {
     pub write_pauses: Vec<(Epoch, u64)>,
     /// See [`crate::cluster::Command::had_weak_commits`].
     pub had_weak_commits: bool,
+    /// See [`crate::cluster::Command::is_drill`].
+    pub is_drill: bool,
 }
 
 impl MemberReports {
@@ -383,6 +387,9 @@ impl MemberReports {
         let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
         let last_measured = old.and_then(|old| last_measured(old, &report));
         inner.note_streams(&report, state, settings, now);
+        if state.primacy.holder() == Some(&name) {
+            inner.is_drill = report.monitoring.drill == Some(state.epoch);
+        }
         if state.primacy.holder() == Some(&name)
             && let Some(has_weak_commits) = has_weak_commits(&report)
         {
@@ -613,6 +620,7 @@ impl MemberReports {
         Some(Evaluation {
             write_pauses: measured.filter(is_missing).collect(),
             had_weak_commits: inner.had_weak_commits,
+            is_drill: inner.is_drill,
             rule,
             kind,
             verdict,

@@ -98,6 +98,7 @@ impl TestLeader {
             reason,
             write_pauses: Vec::new(),
             had_weak_commits: false,
+            is_drill: false,
             at_ms: 0,
             act,
         };

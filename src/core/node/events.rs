@@ -115,6 +115,7 @@ impl Core {
             // These concern the node file and the configuration only.
             NodeRequest::ValidateConfig { .. }
             | NodeRequest::Reload
+            | NodeRequest::AnnounceCrash
             | NodeRequest::Rehearse { .. }
             | NodeRequest::CheckUpgrade { .. }
             | NodeRequest::ReadDifference { .. }

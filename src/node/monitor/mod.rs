@@ -9,6 +9,7 @@ mod logins;
 mod orphans;
 mod repairs;
 mod resources;
+mod rotation;
 mod scrub;
 mod side_dirs;
 mod subscriptions;
@@ -22,7 +23,7 @@ use super::postgres_ops::PostgresOps;
 use matriarch_base::clock;
 use matriarch_core::cluster::{
     Archiving, Endpoint, Facts, Lsn, Measurements, MemberName, Moment, PostgresState, RehearsalTimes,
-    Settings, Topic,
+    RotationStage, Settings, State, Topic,
 };
 use matriarch_core::config::Config;
 use matriarch_core::decide::slots::is_promotable;
@@ -46,6 +47,7 @@ pub(super) struct Monitor {
     logins: Periodic<logins::PeerLogins>,
     daemon_start: Periodic<daemon_start::DaemonStart>,
     repairs: Periodic<repairs::Repairs>,
+    rotation: Periodic<rotation::Rotation>,
     scrubs: Periodic<scrub::Scrubs>,
     collations: Periodic<collations::CollationOrders>,
     installation: Periodic<installation::InstalledServer>,
@@ -85,6 +87,7 @@ impl Monitor {
             vip: Periodic::start(runtime, Default::default()),
             daemon_start: Periodic::start(runtime, daemon_start::DaemonStart::new()),
             repairs: Periodic::start(runtime, Default::default()),
+            rotation: Periodic::start(runtime, Default::default()),
             scrubs: Periodic::start(runtime, Default::default()),
             requests: Requests::default(),
             combined: None,
@@ -126,6 +129,7 @@ impl Monitor {
             self.suspended.update(input.clone(), observed.now),
             self.daemon_start.update(input.clone(), observed.now),
             self.repairs.update(input.clone(), observed.now),
+            self.rotation.update(input.clone(), observed.now),
             self.scrubs.update(input.clone(), observed.now),
             self.vip.update(input, observed.now),
         ];
@@ -197,6 +201,7 @@ impl Monitor {
             is_file_changed: obstacles.is_file_changed,
             rehearsed,
             scrub,
+            rotation: self.rotation.value().cloned().flatten(),
             hold_error: self.hold_library.value().cloned().flatten(),
             uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
@@ -212,6 +217,10 @@ impl Monitor {
 struct Input {
     config: Arc<Config>,
     settings: Arc<Settings>,
+    state: Arc<State>,
+    is_holder: bool,
+    /// Whether another member knows that the roles have the passwords of the current rotation.
+    has_rotated: bool,
     /// The local PostgreSQL, running or not.
     postgres: Option<Postgres>,
     is_standby_cluster: bool,
@@ -291,6 +300,17 @@ impl Input {
                 is_in_line && postgres.state == PostgresState::Running && (is_holder(name) || follows);
             is_copy.then_some(state.member(name)?.info.postgres.clone()?)
         });
+        let has_rotated = observed
+            .settings
+            .postgresql
+            .rotation
+            .as_ref()
+            .is_some_and(|rotation| {
+                let mut all = others
+                    .clone()
+                    .filter_map(|aged| aged.report.monitoring.measurements.as_ref()?.rotation.as_ref());
+                all.any(|it| it.id == rotation.id() && it.stage >= RotationStage::Altered)
+            });
         let peers = others.filter_map(|aged| {
             let member = observed.state.member(aged.report.member())?;
             let is_source = is_promotable(member) || is_holder(&member.info.name);
@@ -317,6 +337,9 @@ impl Input {
             is_paused: observed.state.pause.is_on(),
             config: observed.config.clone(),
             settings: observed.settings.clone(),
+            state: state.clone(),
+            is_holder: is_holder(&observed.config.name),
+            has_rotated,
             postgres: ops.map(|ops| ops.postgres.clone()),
             is_standby_cluster: state.primacy.is_standby(),
             server: ops.cloned().zip(probe.cloned()),

@@ -3,9 +3,10 @@
 use super::connections::Connection;
 use super::session::{refused, with_timeout};
 use crate::{Login, Postgres, PostgresError, Session};
-use matriarch_core::config::Pgbouncer;
+use matriarch_core::config::{Pgbouncer, Secret};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::password::{md5, scram_sha_256};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Timeout for all roles together.
@@ -33,6 +34,38 @@ impl Postgres {
                 .await
         };
         with_timeout("creating roles", DEADLINE, work).await
+    }
+
+    /// Gives its roles the passwords under their names, in one transaction. That does not wait for a standby, which may need one of them.
+    pub async fn set_passwords(
+        &self,
+        session: &Session,
+        passwords: &BTreeMap<String, Secret>,
+    ) -> Result<(), PostgresError> {
+        const WHAT: &str = "change the passwords";
+        let setup = self.setup();
+        let work = async {
+            let connection = session.connections.connect().await?;
+            let client = &connection.client;
+            client
+                .run(WHAT, "BEGIN; SET LOCAL synchronous_commit = local")
+                .await?;
+            for login in [&setup.superuser, &setup.replication, &setup.rewind]
+                .into_iter()
+                .chain(&setup.pgbouncer)
+            {
+                if let Some(password) = passwords.get(&login.username) {
+                    let verifier = verifier(client, login, password.reveal()).await?;
+                    let statement = format!(
+                        "ALTER ROLE {} PASSWORD {verifier}",
+                        escape_identifier(&login.username)
+                    );
+                    client.run_secret(WHAT, &statement).await?;
+                }
+            }
+            client.run(WHAT, "COMMIT").await
+        };
+        with_timeout("changing the passwords", DEADLINE, work).await
     }
 
     /// Grants the rewind role and PgBouncer's the privileges that they need and have lost, as by `REVOKE CONNECT ... FROM PUBLIC`. Returns
@@ -113,6 +146,16 @@ const USES_MD5: &str = "SELECT lower(CASE source WHEN 'database' THEN coalesce((
     ORDER BY seqno DESC LIMIT 1), boot_val) ELSE setting END COLLATE \"C\") <> 'scram-sha-256' \
     FROM pg_catalog.pg_show_all_settings() found WHERE name = 'password_encryption'";
 
+/// The literal that stands for the password in a statement.
+async fn verifier(client: &Connection, login: &Login, password: &str) -> Result<String, PostgresError> {
+    let uses_md5 = !login.binds_channel() && client.value("read password_encryption", USES_MD5, &[]).await?;
+    Ok(escape_literal(&if uses_md5 {
+        md5(password.as_bytes(), &login.username)
+    } else {
+        scram_sha_256(password.as_bytes())
+    }))
+}
+
 async fn ensure(
     client: &Connection,
     login: &Login,
@@ -128,14 +171,7 @@ async fn ensure(
     let verb = if exists { "ALTER" } else { "CREATE" };
     let role = escape_identifier(&login.username);
     let password = match &login.password {
-        Some(password) => {
-            let verifier = if !login.binds_channel() && client.value(what, USES_MD5, &[]).await? {
-                md5(password.as_bytes(), &login.username)
-            } else {
-                scram_sha_256(password.as_bytes())
-            };
-            format!(" PASSWORD {}", escape_literal(&verifier))
-        }
+        Some(password) => format!(" PASSWORD {}", verifier(client, login, password).await?),
         None => String::new(),
     };
     // In restored data, a password may have expired since.

@@ -178,7 +178,7 @@ impl Secrets {
             superuser: one("superuser"),
             replication: one("replicator"),
             rewind: one("rewind"),
-            settings: one("settings-key"),
+            settings: one("key-of-the-settings"),
             pgbouncer: one("pgbouncer"),
             passphrase: None,
         }
