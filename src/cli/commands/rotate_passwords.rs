@@ -6,7 +6,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use matriarch_base::clock;
-use matriarch_core::cluster::{Assessment, Capability, PasswordRotation, RotationStage};
+use matriarch_core::cluster::{Assessment, Capability, Code, PasswordRotation, RotationStage};
 use matriarch_core::config;
 use matriarch_core::health::{Health, MemberHealth};
 use serde_json::{Value, json};
@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the members may take to get ready, and to complete the rotation, ms.
 const READY_MS: u64 = 15_000;
 const DONE_MS: u64 = 120_000;
+/// How long a member takes to report that its PgBouncer or its proxy cannot log in, ms.
+const NOTICE_MS: u64 = 5_000;
 
 /// Give the superuser, the replication and rewind roles and PgBouncer's role new passwords, and write them into all node files.
 #[derive(Args, Debug)]
@@ -131,6 +133,11 @@ async fn wait(cluster: &mut Cluster, rotation: &PasswordRotation) -> Result<Opti
             }
             let since_ms = rehearsed_at.map_or(0, |at| clock::now().since(at));
             found = members.iter().find_map(|member| unproven(member, since_ms));
+            let down = health
+                .conditions
+                .iter()
+                .find(|it| [Code::PgbouncerDown, Code::ProxyDown].contains(&it.code));
+            found = found.or(down.map(|it| Lack::Awaited(it.message.clone())));
         }
         match found {
             None => return Ok(None),
@@ -178,5 +185,5 @@ fn unproven(member: &MemberHealth, since_ms: u64) -> Option<Lack> {
             member.name
         )
     };
-    (!is_proven).then(|| Lack::Awaited(why()))
+    (!is_proven || since_ms < NOTICE_MS).then(|| Lack::Awaited(why()))
 }

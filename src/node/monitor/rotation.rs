@@ -5,11 +5,13 @@ use crate::node::periodic::{Change, Check};
 use matriarch_core::cluster::{
     Failure, PasswordRotation, RotationStage, RotationStatus, Timeline, permanent,
 };
-use matriarch_core::config::{self, Config, NewPasswords};
+use matriarch_core::config::{self, Config, NewPasswords, SocketAddress};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::Pid;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::NamedTempFile;
@@ -18,12 +20,14 @@ use tokio::task::spawn_blocking;
 /// The pause between two attempts, ms. Each new step begins at once.
 const PAUSE_MS: u64 = 1_000;
 const IDLE_MS: u64 = 60_000;
-/// PgBouncer's `auth_file`, beside the node file. It notices a change by itself.
+/// PgBouncer's `auth_file`, beside the node file.
 const PGBOUNCER_USERS: &str = "pgbouncer-users.txt";
 
 #[derive(Default)]
 pub(super) struct Rotation {
     is_under_way: bool,
+    /// Whether the trial has succeeded. It is not repeated, because the confirmation may never come.
+    is_ready: bool,
     /// The postmaster and the timeline on which the roles have got the new passwords.
     altered: Option<(Option<i32>, Option<Timeline>)>,
 }
@@ -93,9 +97,13 @@ impl Rotation {
             if let Some(why) = obstacle(input) {
                 return Err(permanent!("{why}"));
             }
-            return spawn_blocking(move || prepare().map(drop))
-                .await
-                .map_err(Failure::transient)?;
+            if !self.is_ready {
+                let config = input.config.clone();
+                let trial = move || prepare().and_then(|_| reload_pgbouncer(&config));
+                spawn_blocking(trial).await.map_err(Failure::transient)??;
+                self.is_ready = true;
+            }
+            return Ok(());
         }
         // A failover can lose the change, so each primary makes it again.
         if let Some((ops, probe)) = input
@@ -114,7 +122,16 @@ impl Rotation {
             status.stage = RotationStage::Done;
         } else if self.altered.is_some() || input.has_rotated {
             status.stage = RotationStage::Altered;
-            let replace = move || prepare()?.into_iter().try_for_each(commit);
+            let config = input.config.clone();
+            let replace = move || {
+                let (users, node_file) = prepare()?;
+                // The node file is last, so that all of this is repeated after an interruption.
+                if let Some(users) = users {
+                    commit(users)?;
+                    reload_pgbouncer(&config)?;
+                }
+                commit(node_file)
+            };
             spawn_blocking(replace).await.map_err(Failure::transient)??;
             kill(Pid::this(), Signal::SIGHUP).map_err(Failure::transient)?;
         }
@@ -137,15 +154,45 @@ fn obstacle(input: &Input) -> Option<&'static str> {
     }
 }
 
-/// Writes the new contents of each file beside it; blocking.
-fn prepared(config: &Config, new: &NewPasswords) -> Result<Vec<(NamedTempFile, PathBuf)>, Failure> {
+/// A temporary file, and the file that it is to replace.
+type Successor = (NamedTempFile, PathBuf);
+
+/// The socket of the PgBouncer of `init`.
+fn pgbouncer_socket(config: &Config) -> Option<PathBuf> {
+    let section = config.notify.generated_pgbouncer()?;
+    section.addresses.iter().find_map(|address| match address {
+        SocketAddress::Path(dir) => Some(dir.join(format!(".s.PGSQL.{}", section.port))),
+        SocketAddress::Tcp(..) => None,
+    })
+}
+
+/// Signals the process that listens there, because its console may want either password. One that is not running reads the file when it starts.
+fn reload_pgbouncer(config: &Config) -> Result<(), Failure> {
+    let Some(stream) = pgbouncer_socket(config).and_then(|path| UnixStream::connect(path).ok()) else {
+        return Ok(());
+    };
+    let failed = |why| permanent!("could not reload PgBouncer: {why}");
+    match getsockopt(&stream, PeerCredentials).map_err(failed)?.pid() {
+        // It is in another PID namespace.
+        0 => Err(failed(nix::Error::ESRCH)),
+        pid => kill(Pid::from_raw(pid), Signal::SIGHUP).map_err(failed),
+    }
+}
+
+/// Writes the new contents of PgBouncer's file and of the node file beside them; blocking.
+fn prepared(config: &Config, new: &NewPasswords) -> Result<(Option<Successor>, Successor), Failure> {
     let failed = |path: &Path, why: io::Error| permanent!("could not replace {}: {why}", path.display());
     let read = |path: &Path| std::fs::read_to_string(path).map_err(|why| failed(path, why));
-    let mut files = Vec::new();
+    let mut users = None;
     if config.notify.generated_pgbouncer().is_some() {
+        if pgbouncer_socket(config).is_none() {
+            return Err(permanent!(
+                "notify.pgbouncer.address must be the directory of PgBouncer's socket"
+            ));
+        }
         let path = config.path.with_file_name(PGBOUNCER_USERS);
         if let Some(text) = new.pgbouncer_users(&read(&path)?) {
-            files.push(successor(&path, &text).map_err(|why| failed(&path, why))?);
+            users = Some(successor(&path, &text).map_err(|why| failed(&path, why))?);
         }
     }
     let path = &config.path;
@@ -154,24 +201,19 @@ fn prepared(config: &Config, new: &NewPasswords) -> Result<Vec<(NamedTempFile, P
         .map_err(Failure::permanent)?;
     let node_file = successor(path, &text).map_err(|why| failed(path, why))?;
     match config::load(node_file.0.path(), &std::env::vars().collect()) {
-        Ok(loaded) if loaded.config.has_passwords(new) => files.push(node_file),
-        Ok(_) => {
-            return Err(permanent!(
-                "a password is set by the environment, or under an old key"
-            ));
-        }
-        Err(_) => {
-            return Err(permanent!(
-                "{} is invalid. Hint: run `matriarch check`",
-                path.display()
-            ));
-        }
+        Ok(loaded) if loaded.config.has_passwords(new) => Ok((users, node_file)),
+        Ok(_) => Err(permanent!(
+            "a password is set by the environment, or under an old key"
+        )),
+        Err(_) => Err(permanent!(
+            "{} is invalid. Hint: run `matriarch check`",
+            path.display()
+        )),
     }
-    Ok(files)
 }
 
-/// A temporary file with this text and with the owner and the mode of `path`, and the file that it is to replace.
-fn successor(path: &Path, text: &str) -> io::Result<(NamedTempFile, PathBuf)> {
+/// A temporary file with this text and with the owner and the mode of `path`.
+fn successor(path: &Path, text: &str) -> io::Result<Successor> {
     let path = path.canonicalize()?;
     let meta = path.metadata()?;
     let mut file = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
@@ -182,7 +224,7 @@ fn successor(path: &Path, text: &str) -> io::Result<(NamedTempFile, PathBuf)> {
     Ok((file, path))
 }
 
-fn commit((file, path): (NamedTempFile, PathBuf)) -> Result<(), Failure> {
+fn commit((file, path): Successor) -> Result<(), Failure> {
     let renamed = file.persist(&path).map_err(|why| why.error);
     let synced = renamed.and_then(|_| matriarch_base::durable::sync_parent(&path));
     synced.map_err(|why| permanent!("could not replace {}: {why}", path.display()))
