@@ -116,12 +116,12 @@ groups:
           description: There were more than three failovers in the last hour.
           runbook_url: "docs/runbook.md#matriarchfailoversrepeat"
       - alert: MatriarchPostgresEndsRepeatedly
-        expr: increase(matriarch_guard_postmaster_exits_total[15m]) > 3
+        expr: increase(matriarch_guard_postmaster_failures_total[15m]) > 3
         for: 0s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.name }}: PostgreSQL exits repeatedly"
-          description: It exited more than three times in the last 15 minutes.
+          description: It exited unexpectedly more than three times in the last 15 minutes.
           runbook_url: "docs/runbook.md#matriarchpostgresendsrepeatedly"
       - alert: MatriarchFenced
         expr: delta(matriarch_guard_fenced_epoch[15m]) > 0

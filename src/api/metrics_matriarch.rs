@@ -356,6 +356,11 @@ fn guard_metrics(out: &mut MetricsWriter, guard: &GuardStatus) {
         "Number of postmaster exits reported by the guard since the daemon started.",
         guard.exits,
     );
+    out.counter(
+        "matriarch_guard_postmaster_failures_total",
+        "Number of those exits that were not a shutdown at the daemon's request.",
+        guard.failures,
+    );
     out.gauge(
         "matriarch_guard_fenced_epoch",
         "Latest epoch in which the guard of this node stopped the primary because its lease expired, 0 if none.",

@@ -12,6 +12,8 @@ pub struct GuardState {
     pub postmaster: Option<i32>,
     /// The number of postmasters that have exited; it never decreases, even when the guard is replaced.
     pub exits: u64,
+    /// How many of those this daemon has seen exit without having asked for a shutdown.
+    pub failures: u64,
     /// How the last postmaster ended.
     pub last_exit: Option<Exit>,
     /// No process of the data directory is left. Without a postmaster this is checked every second, and when a daemon connects.

@@ -47,6 +47,7 @@ pub(super) async fn begin(
         state,
         pid: 0,
         exits_before: 0,
+        is_stopping: false,
     };
     let line = link.connect().await?;
     tokio::spawn(async move { link.run(line).await });
@@ -62,6 +63,8 @@ struct Link {
     pid: i32,
     /// The number of postmaster exits under earlier guards.
     exits_before: u64,
+    /// Whether the daemon has asked the present postmaster to shut down.
+    is_stopping: bool,
 }
 
 /// Why a connection ended.
@@ -102,8 +105,11 @@ impl Link {
                 call = self.calls.recv() => {
                     let Some(Call { ask, answer }) = call else { return EndReason::Finished };
                     last += 1;
-                    if matches!(ask, RequestKind::Quit) {
-                        quitting = Some(last);
+                    match ask {
+                        RequestKind::Quit => quitting = Some(last),
+                        RequestKind::Signal(libc::SIGTERM | libc::SIGINT | libc::SIGQUIT) => self.is_stopping = true,
+                        RequestKind::Start(_) | RequestKind::Adopt(_) => self.is_stopping = false,
+                        _ => {}
                     }
                     if let Err(error) = line.send(&Request { id: last, ask }, SEND_TIMEOUT).await {
                         return EndReason::Broken(error);
@@ -150,6 +156,8 @@ impl Link {
                 connected: true,
                 postmaster: message.postmaster,
                 exits,
+                failures: state.failures
+                    + u64::from(state.connected && exits > state.exits && !self.is_stopping),
                 last_exit: message.last_exit.map(super::state::exit_of).or(died_with_guard),
                 clean: message.clean,
                 has_many_orphans: message.has_many_orphans,

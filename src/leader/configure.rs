@@ -19,7 +19,7 @@ const MAX_REASON_BYTES: usize = 2_048;
 pub const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
 
 /// The remedy for a change of a protected setting by another client.
-pub const SEAL_HINT: &str = "run `matriarch edit-config` on a data node, as root or as the daemon's user";
+pub const SEAL_HINT: &str = "use the command `matriarch` on a data node, as root or as the daemon's user";
 
 /// Where a change would give a second site a primary.
 const ENDS_STANDBY_CLUSTER: &str = "cannot remove standby_cluster: this would promote the cluster while the upstream cluster \

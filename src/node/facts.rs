@@ -93,6 +93,7 @@ fn guard_status(observed: &Observation) -> GuardStatus {
     let GuardState {
         connected,
         exits,
+        failures,
         fenced,
         watchdog,
         ..
@@ -100,6 +101,7 @@ fn guard_status(observed: &Observation) -> GuardStatus {
     GuardStatus {
         connected,
         exits,
+        failures,
         fenced,
         watchdog: match watchdog {
             WatchdogState::Off => WatchdogStatus::Off,

@@ -54,6 +54,7 @@ impl ProtectedSettings {
         config::without_commands(settings);
         in_force.add_to(settings);
         settings.unverified = in_force.differences(config);
+        settings.sealed_digest = in_force.digest();
         let is_sealed = *in_force != Sealed::default();
         for key in config::changed_commands("{}", config) {
             if !(is_sealed && config::can_be_sealed(&key)) {

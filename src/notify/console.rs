@@ -127,6 +127,32 @@ fn client_config(section: &Pgbouncer, address: &SocketAddress, database: &str) -
     config
 }
 
+/// The value of a setting of the running PgBouncer.
+///
+/// # Errors
+/// Its console does not answer, or it has no such setting.
+pub async fn pgbouncer_setting(
+    section: &Pgbouncer,
+    address: &SocketAddress,
+    key: &str,
+) -> io::Result<String> {
+    let console = with_deadline(Console::reuse(&mut None, section, address, CONSOLE_DATABASE)).await?;
+    let show = async {
+        let messages = console.client.simple_query("SHOW CONFIG").await;
+        messages.map_err(|error| io::Error::other(error_message(&error)))
+    };
+    let value = with_deadline(show)
+        .await?
+        .iter()
+        .find_map(|message| match message {
+            SimpleQueryMessage::Row(row) if row.try_get("key").ok()? == Some(key) => {
+                Some(row.try_get("value").ok()??.to_owned())
+            }
+            _ => None,
+        });
+    value.ok_or_else(|| io::Error::other(format!("{key} is not set")))
+}
+
 /// Has PgBouncer create an entry for this database from its `*` entry, which it does before it asks for a password.
 pub(super) async fn name_database(section: &Pgbouncer, address: &SocketAddress, database: &str) {
     let config = client_config(section, address, database);

@@ -29,6 +29,7 @@ mod pgbouncer;
 mod states;
 mod topology;
 
+pub use console::pgbouncer_setting;
 pub use states::PgbouncerStates;
 
 use crate::log::WarnOnce;
@@ -100,13 +101,12 @@ impl Pooler {
             };
             let (address, publisher) = (&self.address, &self.publisher);
             let client = PgbouncerClient::new(section, address, &current.raft.data_dir, publisher.clone());
-            let rules = self
-                .postgres
-                .as_ref()
-                .zip(section.hba_file.clone().filter(|_| section.auth_query));
-            let rules = rules.map(|(postgres, file)| {
-                AccessRules::new(section, address, postgres).run(file, publisher.clone())
-            });
+            let rules = match (&self.postgres, &section.hba_file) {
+                (Some(postgres), Some(file)) if section.auth_query => {
+                    Some(AccessRules::new(section, address, postgres).run(file.clone(), publisher.clone()))
+                }
+                _ => None,
+            };
             tokio::select! {
                 () = client.run(self.facts.clone(), self.stopped.clone()) => return,
                 () = monitor::run(section.clone(), address.clone(), self.facts.clone(), publisher.clone()) => return,

@@ -74,12 +74,15 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     if !has_pgbackrest() {
         return;
     }
-    let options = || Options {
-        postgresql: ADMIT.to_owned(),
+    let options = |key: &str| Options {
+        postgresql: format!(
+            "{ADMIT}  dynamic_commands: false\n  settings_key: {}\n",
+            key.repeat(48)
+        ),
         ..Options::long_lease()
     };
     let restricted = format!("  pg_hba:\n  - {REJECT}\n");
-    let mut lost = TestCluster::new(1, options());
+    let mut lost = TestCluster::new(1, options("a"));
     lost.use_repository(None);
     lost.edit_files(|text| text.replace("\n  pg_hba:\n", &format!("\n{restricted}")));
     let use_pgbouncer = |cluster: &TestCluster, rules: &str| {
@@ -96,6 +99,9 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     // No PgBouncer runs, so the cluster is never healthy.
     lost.nodes[0].start();
     lost.await_converged(STARTUP_S).await;
+    lost.nodes[0]
+        .command("edit-config --force -p app.kept=always")
+        .await;
     crate::adoption::append(&lost.nodes[0], "pg_hba.conf", BY_HAND);
     lost.await_first_backup().await;
     let info = lost.dir().join("repository/backup/main/backup.info");
@@ -104,7 +110,7 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     lost.until("the settings are saved", RETURN_S, is_saved).await;
     lost.nodes[0].kill_all();
 
-    let mut single = TestCluster::new(1, options());
+    let mut single = TestCluster::new(1, options("b"));
     single.use_repository(Some(&copy_repository(&lost)));
     single.edit_files(|text| text.replace("bootstrap:\n", "bootstrap:\n  from_backup: latest\n"));
     use_pgbouncer(&single, "host all all all md5\n");
@@ -121,6 +127,8 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     single.await_converged(STARTUP_S).await;
     let rejected = "SELECT array_agg(user_name[1]) FROM pg_hba_file_rules WHERE auth_method = 'reject'";
     assert_eq!(single.sql(rejected).await, "{ann,carl}");
+    // Although the key was lost with the cluster.
+    assert_eq!(single.sql("SHOW app.kept").await, "always");
 }
 
 async fn side_copy(cluster: &TestCluster, node: usize, options: &[&str]) -> String {

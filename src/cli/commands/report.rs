@@ -98,8 +98,8 @@ impl Report {
                 });
                 text += &section(&host, &part);
             }
-            console.note("note: PostgreSQL's messages can quote statements and data; read the report before you share it");
         }
+        console.note("note: PostgreSQL's messages can quote data; read the report before you share it");
         let secrets = loaded.iter().flat_map(|it| &it.secrets).flat_map(|(_, all)| all);
         console.print(&secrets.fold(text, |text, secret| text.replace(secret.reveal(), STARS)))?;
         Ok(CommandStatus::Success)
@@ -125,13 +125,18 @@ impl Report {
                 .chain(selection.iter().copied());
             output("journalctl", &Vec::from_iter(arguments))
                 .await
-                .unwrap_or_else(|why| why.to_string())
+                .map_or_else(|why| why.to_string(), |text| without_statements(&text))
         };
         let system = output("uname", &["-srm"])
             .await
             .unwrap_or_else(|why| why.to_string());
         let mut text = section(&title("system"), &system);
-        text += &section(&title("node file"), &yaml::block(&loaded.shown));
+        // A key without a value may be a mistyped password.
+        let file = yaml::block(&loaded.shown);
+        let lines = file
+            .split_inclusive('\n')
+            .filter(|line| !line.ends_with(": null\n"));
+        text += &section(&title("node file"), &String::from_iter(lines));
         text += &section(
             &title("journal"),
             &journal(&units.each_ref().map(String::as_str)).await,
@@ -198,6 +203,31 @@ async fn cluster_part(
     (text, hosts)
 }
 
+/// A journal without the statements that PostgreSQL has logged, which can contain passwords. Their further lines are indented.
+fn without_statements(journal: &str) -> String {
+    const MARKS: [&str; 5] = [
+        "STATEMENT: ",
+        "QUERY: ",
+        " statement: ",
+        " execute ",
+        "arameters: $",
+    ];
+    let (mut text, mut is_statement) = (String::new(), false);
+    for line in journal.lines() {
+        let message = line.split_once("]: ").map_or(line, |(_, message)| message);
+        if is_statement && (message.is_empty() || message.starts_with([' ', '\t'])) {
+            continue;
+        }
+        let end = MARKS
+            .iter()
+            .filter_map(|mark| Some(line.find(mark)? + mark.len()))
+            .min();
+        is_statement = end.is_some();
+        text += &end.map_or(format!("{line}\n"), |end| format!("{}{STARS}\n", &line[..end]));
+    }
+    text
+}
+
 fn section(title: &str, body: &str) -> String {
     format!("===== {title}\n{}\n\n", body.trim_end())
 }
@@ -227,4 +257,18 @@ fn tail(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn statements_are_left_out_of_a_journal() {
+        let journal =
+            "t m[1]: [7] STATEMENT:  create role a\nt m[1]:         password 'x'\nt m[1]: [7] LOG:  done\n";
+        let shown = format!(
+            "t m[1]: [7] STATEMENT: {}\nt m[1]: [7] LOG:  done\n",
+            super::STARS
+        );
+        assert_eq!(super::without_statements(journal), shown);
+    }
 }

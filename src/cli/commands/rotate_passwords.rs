@@ -43,14 +43,15 @@ impl RotatePasswords {
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, None, console).await?;
         cluster.require_current()?;
-        let settings = config::settings(&cluster.get("/config").await?.document.to_string())?;
         // That one is complete or nearly so, if a former run was interrupted.
-        let mut rotation = settings.postgresql.rotation.filter(|it| it.is_confirmed);
+        let mut rotation = recorded(&mut cluster).await?.0.filter(|it| it.is_confirmed);
         if rotation.is_none() {
             console.say("Every other program that logs in as the superuser, or as the replication or rewind role, will need the new password.")?;
             if !self.force && !console.confirm("Rotate the passwords?")? {
                 return Ok(CommandStatus::Refused);
             }
+        } else {
+            console.say("Completing an earlier rotation; run this command again for yet other passwords")?;
         }
         let rotation = rotation.get_or_insert_with(|| PasswordRotation {
             salt: secret(SALT_BYTES),
@@ -78,24 +79,30 @@ impl RotatePasswords {
     }
 }
 
+/// The rotation in the cluster's configuration, and the tag of that configuration.
+async fn recorded(cluster: &mut Cluster) -> Result<(Option<PasswordRotation>, Option<String>), CliError> {
+    let answer = cluster.get("/config").await?;
+    let settings = config::settings(&answer.document.to_string())?;
+    Ok((settings.postgresql.rotation, answer.tag))
+}
+
+fn taken_over() -> CliError {
+    refused!("another run of this command has taken over the rotation. Hint: see the result of that run")
+}
+
 /// Replaces this run's record `ours` with `rotation`. Another run's is replaced only at the beginning, and only if it is not confirmed.
 async fn set(
     cluster: &mut Cluster,
     ours: Option<&PasswordRotation>,
     rotation: Option<&PasswordRotation>,
 ) -> Result<(), CliError> {
-    let answer = cluster.get("/config").await?;
-    let present = config::settings(&answer.document.to_string())?
-        .postgresql
-        .rotation;
+    let (present, tag) = recorded(cluster).await?;
     let is_foreign = match ours {
         Some(_) => present.as_ref() != ours && (present.is_some() || rotation.is_some()),
         None => present.is_some_and(|it| it.is_confirmed),
     };
     if is_foreign {
-        return Err(refused!(
-            "another rotation is in progress. Hint: run this command again"
-        ));
+        return Err(taken_over());
     }
     let value = rotation.map_or(
         Value::Null,
@@ -103,7 +110,7 @@ async fn set(
     );
     let body = json!({"postgresql": {"password_rotation": value}});
     let request = ApiRequest {
-        if_match: answer.tag.as_deref(),
+        if_match: tag.as_deref(),
         ..ApiRequest::change(Method::PATCH, "/config", Some(&body))
     };
     let reply = cluster.send_nearest(&request).await?;
@@ -119,6 +126,9 @@ async fn wait(cluster: &mut Cluster, rotation: &PasswordRotation) -> Result<Opti
     let until = clock::now().plus(if rotation.is_confirmed { DONE_MS } else { READY_MS });
     let mut rehearsed_at = None;
     loop {
+        if recorded(cluster).await?.0.as_ref() != Some(rotation) {
+            return Err(taken_over());
+        }
         let health: Health = cluster.get("/status").await?.escaped().parse("a health report")?;
         let members = Vec::from_iter(health.members.iter().filter(|it| it.role != "witness"));
         let mut found = members.iter().find_map(|member| lack(member, &members, rotation));

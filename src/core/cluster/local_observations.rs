@@ -34,6 +34,8 @@ pub struct GuardStatus {
     pub connected: bool,
     /// Number of postmasters that have exited under it.
     pub exits: u64,
+    /// How many of those were not asked to shut down.
+    pub failures: u64,
     /// The newest epoch that it fenced because the lease was not renewed.
     pub fenced: Option<Epoch>,
     /// The watchdog that it feeds.

@@ -106,6 +106,8 @@ macro_rules! settings_table {
                 commands, libraries and access rules. Only the daemons change it."];
             /// The protected entries that this node ignores, although it would take them with a valid seal, or that are missing.
             unverified: Vec<String> = Vec::new();
+            /// Not a key: the digest of the protected entries that this node has verified; empty if there are none.
+            sealed_digest: String = String::new();
 
             ["isolated", Flag, Optional("true"), "Whether PostgreSQL starts without background workers, such as job schedulers, \
                 and the scripts and recovery_conf of the dynamic configuration are ignored unless they are sealed. bootstrap.from_backup sets it, \

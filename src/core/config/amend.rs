@@ -3,6 +3,7 @@
 use super::gucs::{self, Rule};
 use super::problem::Invalid;
 use super::redaction;
+use super::seal::{self, ROTATION, SECTION};
 use crate::cluster::{SEAL, Settings};
 use crate::decide::{drain, sync_defaults};
 use serde_json::{Map, Value};
@@ -39,9 +40,17 @@ pub fn with_daemons_keys(config: &str, current: &str) -> String {
     let present = object(current).unwrap_or_default();
     let kept = [drain::KEY, SEAL].into_iter();
     let kept = kept.filter_map(|key| Some((key, present.get(key)?.clone())));
-    kept.fold(config.to_owned(), |config, (key, value)| {
+    let config = kept.fold(config.to_owned(), |config, (key, value)| {
         sync_defaults::with_default(config, key, value)
-    })
+    });
+    let rotation = present.get(SECTION).and_then(|section| section.get(ROTATION));
+    let Some((rotation, mut keys)) = rotation.zip(object(&config).ok()) else {
+        return config;
+    };
+    if let Some(section) = seal::child(&mut keys, SECTION) {
+        section.entry(ROTATION).or_insert(rotation.clone());
+    }
+    Value::Object(keys).to_string()
 }
 
 /// The entity tag (`ETag`, `If-Match`) of a configuration as a reader gets it. A hash of values that are masked for that reader
@@ -255,6 +264,12 @@ mod tests {
             why("hot_standby"),
             "postgresql.parameters.hot_standby has no effect: it is always on"
         );
+    }
+
+    #[test]
+    fn a_whole_configuration_does_not_end_a_rotation() {
+        let current = r#"{"postgresql":{"password_rotation":{"salt":"s","confirmed":true}}}"#;
+        assert_eq!(with_daemons_keys("{}", current), current);
     }
 
     #[test]

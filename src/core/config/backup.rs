@@ -83,6 +83,9 @@ pub struct FormerParameters {
     /// Those of its node file; version 0.10.0 saved none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub access_rules: super::AccessRules,
+    /// See [`Settings::sealed_digest`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub sealed_digest: String,
 }
 
 impl FormerParameters {

@@ -82,7 +82,12 @@ impl Config {
                 self.path.display()
             ))
         };
-        let file = NodeTemplate::parse(&self.path, text).map_err(|_| invalid())?;
+        let file = NodeTemplate::parse(&self.path, text).map_err(|_| {
+            Invalid(format!(
+                "{} is invalid. Hint: run `matriarch check`",
+                self.path.display()
+            ))
+        })?;
         let values = self.passwords().into_iter().filter(|(key, ..)| file.has(key));
         let values = values.filter_map(|(key, role, _)| Some((key, new.by_role.get(role)?.reveal())));
         file.with_values(&values.collect()).ok_or_else(invalid)

@@ -15,11 +15,13 @@ use super::secret::Secret;
 use crate::cluster::{SEAL, Settings};
 use hmac::{Hmac, KeyInit, Mac};
 use serde_json::{Map, Value, json};
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The section with the protected entries.
-const SECTION: &str = "postgresql";
+pub(super) const SECTION: &str = "postgresql";
+/// Its key for the record of `rotate-passwords`.
+pub(super) const ROTATION: &str = "password_rotation";
 
 /// The values that are not objects, by their paths below [`SECTION`].
 type Entries = BTreeMap<Vec<String>, Value>;
@@ -36,6 +38,14 @@ impl Sealed {
     /// Whether it may replace `other`. An older version is a replay.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.serial >= other.serial && self != other
+    }
+
+    /// Identifies the entries without a key; empty if nothing was ever sealed.
+    pub fn digest(&self) -> String {
+        if *self == Self::default() {
+            return String::new();
+        }
+        digest(&self.entries)
     }
 
     /// Adds the entries to settings from which [`without_commands`](super::without_commands) has removed them.
@@ -175,11 +185,17 @@ fn mac(secret: &Secret, mut message: Value) -> Option<Hmac<Sha256>> {
 }
 
 fn digits(mac: Hmac<Sha256>) -> String {
-    mac.finalize()
-        .into_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    hexadecimal(&mac.finalize().into_bytes())
+}
+
+fn digest(entries: &Entries) -> String {
+    let mut message = json!(Vec::from_iter(entries));
+    message.sort_all_objects();
+    hexadecimal(&Sha256::digest(message.to_string()))
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Config {
@@ -202,6 +218,28 @@ impl Config {
         if !is_adopted {
             first.entries = entries(&parsed(&self.bootstrap.dcs));
         }
+        keys.seal(parsed(&config), &first)
+    }
+
+    /// As [`Self::sealed_first`], for the configuration of a lost cluster, whose key may be lost too. Its protected entries are kept if its
+    /// primary had verified them: `verified` is their [`Sealed::digest`]. The access rules are those of `bootstrap.dcs`, for the new network.
+    pub fn sealed_from_backup(&self, config: String, verified: &str) -> String {
+        let mut former = entries(&parsed(&config));
+        let keys = match self.seal_keys() {
+            Some(keys) if keys.verify(&config).is_none() && digest(&former) == verified => keys,
+            _ => return self.sealed_first(config, false),
+        };
+        former.retain(|path, _| {
+            !matches!(
+                path.first().map(String::as_str),
+                Some("pg_hba" | "pg_ident" | ROTATION)
+            )
+        });
+        let mut first = Sealed {
+            serial: 0,
+            entries: entries(&parsed(&self.bootstrap.dcs)),
+        };
+        first.entries.extend(former);
         keys.seal(parsed(&config), &first)
     }
 }
@@ -267,7 +305,7 @@ fn with_entries(mut config: Value, wanted: &Entries) -> Value {
 }
 
 /// The object under this key, which replaces any other value.
-fn child<'a>(keys: &'a mut Map<String, Value>, name: &str) -> Option<&'a mut Map<String, Value>> {
+pub(super) fn child<'a>(keys: &'a mut Map<String, Value>, name: &str) -> Option<&'a mut Map<String, Value>> {
     let value = keys.entry(name).or_insert(Value::Null);
     if !value.is_object() {
         *value = json!({});

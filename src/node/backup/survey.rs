@@ -279,6 +279,7 @@ async fn parameters(input: &Input) -> Result<FormerParameters, Failure> {
         .filter(|(name, _)| is_outside && !configured.contains_key(*name));
     Ok(FormerParameters {
         access_rules: crate::node::operations::former_rules::rules_in_force(&input.ops, &input.settings)?,
+        sealed_digest: input.settings.sealed_digest.clone(),
         has_no_libraries: libraries.is_none_or(|names| names.trim().is_empty()),
         values: included
             .chain(&section.parameters)

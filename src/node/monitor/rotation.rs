@@ -3,7 +3,7 @@
 use super::Input;
 use crate::node::periodic::{Change, Check};
 use matriarch_core::cluster::{
-    Failure, PasswordRotation, RotationStage, RotationStatus, Timeline, permanent,
+    Failure, PasswordRotation, RotationStage, RotationStatus, Timeline, WalSender, permanent,
 };
 use matriarch_core::config::{self, Config, NewPasswords, SocketAddress};
 use nix::sys::signal::{Signal, kill};
@@ -94,13 +94,14 @@ impl Rotation {
         let (config, passwords) = (input.config.clone(), new.clone());
         let prepare = move || prepared(&config, &passwords);
         if !rotation.is_confirmed {
-            if let Some(why) = obstacle(input) {
+            if let Some(why) = obstacle(input, &new) {
                 return Err(permanent!("{why}"));
             }
             if !self.is_ready {
                 let config = input.config.clone();
                 let trial = move || prepare().and_then(|_| reload_pgbouncer(&config));
                 spawn_blocking(trial).await.map_err(Failure::transient)??;
+                require_users_file(&input.config).await?;
                 self.is_ready = true;
             }
             return Ok(());
@@ -140,11 +141,22 @@ impl Rotation {
 }
 
 /// Names a server that has these roles too, and would not get their passwords in time.
-fn obstacle(input: &Input) -> Option<&'static str> {
+fn obstacle(input: &Input, new: &NewPasswords) -> Option<&'static str> {
+    let is_foreign = |sender: &WalSender| {
+        let mut members = input.state.members.values();
+        matches!(sender.state.as_str(), "streaming" | "catchup")
+            && new.by_role.contains_key(&sender.usename)
+            && !members.any(|it| it.info.name.as_str() == sender.application_name)
+    };
+    let mut senders = input.server.iter().flat_map(|(_, probe)| &probe.walsenders);
     let is_delayed =
         |(ops, _): &(crate::node::PostgresOps, _)| ops.effective(&input.settings).delays_replay();
     if input.is_standby_cluster || !input.state.remote_clusters.is_empty() {
         Some("the cluster shares its passwords with another site. Hint: see docs/how-to/change-passwords.md")
+    } else if senders.any(is_foreign) {
+        Some(
+            "a server or program that is not a member streams from it with one of these roles. Hint: see docs/how-to/change-passwords.md",
+        )
     } else if input.state.running().next().is_some() || input.state.upgrade().is_some() {
         Some("a procedure is in progress. Hint: see `matriarch procedure list`")
     } else if input.server.as_ref().is_none_or(is_delayed) {
@@ -164,6 +176,25 @@ fn pgbouncer_socket(config: &Config) -> Option<PathBuf> {
         SocketAddress::Path(dir) => Some(dir.join(format!(".s.PGSQL.{}", section.port))),
         SocketAddress::Tcp(..) => None,
     })
+}
+
+/// Fails unless the running PgBouncer reads its password from the file that will be replaced.
+async fn require_users_file(config: &Config) -> Result<(), Failure> {
+    let Some(section) = config.notify.generated_pgbouncer() else {
+        return Ok(());
+    };
+    let ours = config.path.with_file_name(PGBOUNCER_USERS);
+    for address in &section.addresses {
+        let found = crate::notify::pgbouncer_setting(section, address, "auth_file").await;
+        let found = found.map_err(|why| permanent!("could not read PgBouncer's settings: {why}"))?;
+        if Path::new(&found).canonicalize().ok() != ours.canonicalize().ok() {
+            return Err(permanent!(
+                "PgBouncer's auth_file is {found}. Hint: set it to {}",
+                ours.display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Signals the process that listens there, because its console may want either password. One that is not running reads the file when it starts.

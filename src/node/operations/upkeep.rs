@@ -83,14 +83,17 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
             })
         };
         let former = former_rules::with_shared(parameters.access_rules.clone(), &read(config)?);
-        let first = source.settings.config.sealed_first(config.clone(), false);
+        let first = source
+            .settings
+            .config
+            .sealed_from_backup(config.clone(), &parameters.sealed_digest);
         former_rules::require_kept(&source, &read(&first)?, former)?;
         for key in config::changed_commands(config, &first) {
             tracing::warn!(
-                "bootstrap.from_backup: {key} is not taken from the backup, which has no seal of this postgresql.settings_key"
+                "bootstrap.from_backup: {key} is not taken from the backup, but from bootstrap.dcs"
             );
         }
-        initial = parameters.isolate(config).map(FirstConfig::Imported);
+        initial = parameters.isolate(&first).map(FirstConfig::Imported);
     }
     Ok(OperationResult::Inspected(found, initial))
 }

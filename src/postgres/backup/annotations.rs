@@ -147,6 +147,7 @@ mod tests {
     #[test]
     fn the_newest_settings_are_read_and_unreadable_ones_are_not_passed_over() {
         let parameters = FormerParameters {
+            sealed_digest: String::new(),
             values: [("work_mem".into(), "7MB".into())].into(),
             has_no_libraries: true,
             access_rules: [("proxy.access".into(), vec!["host all all all allow".into()])].into(),

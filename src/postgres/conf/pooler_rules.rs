@@ -32,10 +32,10 @@ fn translated(text: &str, own: Option<&[IpNet]>) -> String {
     for rule in fields(text) {
         let everything = || (ALL.to_owned(), ALL.to_owned(), anywhere(), REJECT);
         let (databases, users, networks, method) = translate(&rule, own).unwrap_or_else(everything);
-        for network in networks
-            .iter()
-            .filter(|_| !databases.is_empty() && !users.is_empty())
-        {
+        if databases.is_empty() || users.is_empty() {
+            continue;
+        }
+        for network in networks {
             lines += &format!("host {databases} {users} {network} {method}\n");
         }
     }

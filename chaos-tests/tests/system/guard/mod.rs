@@ -79,6 +79,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     guard.signal(Signal::SIGINT).await.unwrap();
     let state = until(&guard, "a clean exit", |state| state.exits == 1 && state.clean).await;
     assert_eq!((state.postmaster, state.last_exit), (None, Some(Exit::Code(0))));
+    assert_eq!(state.failures, 0);
     std::assert_matches!(guard.signal(Signal::SIGINT).await, Err(GuardError::Refused(_)));
 
     let guard_pid = guard.pid().unwrap();
@@ -157,7 +158,7 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
         kill(pid, Signal::SIGKILL);
         let state = until(&guard, "an exit", |state| state.exits == round).await;
         let known = clock::boot_ns();
-        assert_eq!(state.last_exit, Some(Exit::Signal(9)));
+        assert_eq!((state.last_exit, state.failures), (Some(Exit::Signal(9)), round));
         until(&guard, "all gone", |state| state.exits == round && state.clean).await;
         times.push((
             (known - killed) / 1_000_000,
