@@ -103,7 +103,8 @@ macro_rules! settings_table {
             drained: BTreeMap<MemberName, Drain> = drained(reader, key);
 
             ["settings_seal", Text, Optional("1800000000000:9f86d081"), "Proves that the holder of postgresql.settings_key has set the \
-                commands, libraries and access rules. Only the daemons change it."];
+                commands, libraries and access rules. Only the daemons change it."]
+            seal: Option<String> = reader.nonblank(key);
             /// The protected entries that this node ignores, although it would take them with a valid seal, or that are missing.
             unverified: Vec<String> = Vec::new();
             /// Not a key: the digest of the protected entries that this node has verified; empty if there are none.
