@@ -196,13 +196,16 @@ async fn neither_invalid_input_nor_a_crash_in_a_pause_changes_the_cluster() {
     for (change, key) in [
         ("-s ttl=soon", "ttl"),
         ("-p work_mem=much", "work_mem"),
-        ("-p archive_command=/bin/sh", "archive_command"),
+        ("-p shared_preload_libraries=missing", "missing"),
     ] {
         let (code, output) = node
             .try_command(&format!("edit-config --force --quiet {change}"))
             .await;
         assert!(code != 0 && output.contains(key), "{change}: {output}");
     }
+    let command = r#"{"postgresql": {"parameters": {"archive_command": "/bin/sh"}}}"#;
+    let (status, text) = node.rest.request("PATCH", "/config", command).await;
+    assert!(status == 422 && text.contains("archive_command"), "{text}");
     assert_eq!(node.command("show-config").await, before);
 
     node.command("pause --wait").await;
