@@ -379,7 +379,8 @@ async fn only_ordinary_roles_from_the_clients_network_are_admitted() {
         error.as_db_error().expect(options).message().to_owned()
     };
     let inside = Ipv4Addr::LOCALHOST;
-    refusal(node.ip, APP).await;
+    // `pg_hba` admits the members too, but no other address.
+    refusal(Ipv4Addr::new(127, 0, 0, 2), APP).await;
     let users = std::fs::read_to_string(node.dir.join("pgbouncer-users.txt")).unwrap();
     let own = format!(
         "user=pgbouncer_auth password={}",
