@@ -14,13 +14,9 @@ use matriarch_core::node::{DesiredConfig, ForkProof, OperationResult, SlotOwners
 use matriarch_postgres::{Archiver, MissingWal, Probe, Progress};
 use matriarch_watch::Latest;
 use nix::sys::signal::Signal;
-use std::time::Duration;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
 pub(super) const STREAM_END_MS: u64 = 5_000;
-
-/// Timeout of a probe. An overloaded server answers late, and a failure here would cost another election.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Promotes the standby, and verifies that it is on the timeline `target`.
 pub(super) async fn promote(
@@ -134,7 +130,7 @@ async fn prepare(
     let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
     archiver.prepare_promotion().await?;
     remove_incomplete_wal(ops, wanted).await?;
-    let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
+    let probe = ops.session.probe_patiently().await?;
     // The archiver begins with the promotion, so a suspension must be in force before it.
     let is_detached = wanted.settings.is_detached();
     let may_overlap = is_armed && can_reload && !is_detached && wanted.may_follow_promotion(&probe);
@@ -208,7 +204,7 @@ async fn verify_wal(ops: &PostgresOps, mut probe: Probe, min: Lsn) -> Result<(Ls
         if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut reading).await {
             return result.map(|()| (end(&probe), false));
         }
-        probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
+        probe = ops.session.probe_patiently().await?;
     }
     Ok((end(&probe), true))
 }

@@ -45,7 +45,7 @@ pub(super) async fn restart(
         )
         .await?;
         // Crash recovery takes its timeline from the control file, whatever pg_wal holds.
-        let found = ops.session.probe().await?.timeline;
+        let found = ops.session.probe_patiently().await?.timeline;
         match found.zip(end).filter(|(found, end)| *found != end.timeline) {
             Some((found, end)) => Err(transient!(
                 "PostgreSQL started on timeline {found} instead of timeline {}",

@@ -19,7 +19,7 @@ const CONFIRM: Duration = Duration::from_secs(5);
 /// Makes sure that every repository leads to the present, and that little is left to archive at the stop.
 pub(super) async fn prepare(ops: &PostgresOps) -> Result<(), Failure> {
     let work = async {
-        let timeline = ops.session.probe().await?.timeline.unwrap_or_default();
+        let timeline = ops.session.probe_patiently().await?.timeline.unwrap_or_default();
         for (repository, stanza) in stanzas(ops).await? {
             let position = repository
                 .archive_now(&ops.session, &stanza, "matriarch_cutover")

@@ -74,6 +74,11 @@ impl Session {
         self.probe_within(PROBE_TIMEOUT).await
     }
 
+    /// Reads the state of the server for an operation that fails without it, and so waits longer on a busy machine.
+    pub async fn probe_patiently(&self) -> Result<Probe, PostgresError> {
+        self.probe_within(Duration::from_secs(5)).await
+    }
+
     /// Reads the state of the server with this timeout. Other statements do not wait long for the result.
     pub async fn probe_within(&self, timeout: Duration) -> Result<Probe, PostgresError> {
         let work = async {

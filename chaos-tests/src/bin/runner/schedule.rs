@@ -22,6 +22,10 @@ const GROUPS: &[(&str, Group)] = &[
     ("system/proxy::", Group::Heavy),
     ("system/ui::", Group::Heavy),
     ("pgbouncer::of_2000", Group::Heavy),
+    // Three members scrub at once.
+    ("rehearsals::a_damaged_page", Group::Heavy),
+    ("rehearsals::damage_that", Group::Heavy),
+    ("rehearsals::the_verdict_on_random", Group::Heavy),
     ("system/gray::", Group::Long),
     ("guarantees/", Group::Timed),
     ("cluster/upgrade", Group::Long),

@@ -25,7 +25,7 @@ impl Target {
             alias: None,
         };
         self.start(instance, Some(upstream)).await?;
-        let probe = session.probe().await?;
+        let probe = session.probe_patiently().await?;
         session.replication().drop_idle_slots().await?;
         if !probe.is_streaming() {
             self.handle

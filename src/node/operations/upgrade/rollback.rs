@@ -44,7 +44,7 @@ impl Target {
         // On a timeline of its own, no other node's target instance mistakes it for the one that it has followed.
         self.copy_settings(&instance.ops.postgres).await?;
         instance.start(&self.settings, true, None).await?;
-        let current = session.probe().await?.timeline.unwrap_or_default();
+        let current = session.probe_patiently().await?.timeline.unwrap_or_default();
         instance
             .ops
             .postgres
