@@ -604,6 +604,9 @@ async fn the_passwords_are_rotated_without_an_error_for_clients() {
     let all = async { tokio::join!(rotate, log_in(0), log_in(1), log_in(2)) };
     let (_, errors) = pooled.under_load("a rotation", all).await;
     assert!(errors.is_empty(), "{errors:?}");
+    let first = files();
+    node.command("rotate-passwords --force").await;
+    assert!(first.iter().zip(files()).all(|(before, after)| *before != after));
     for (node, text) in cluster.nodes.iter().zip(files()) {
         let refused = node.postgres.sql("SELECT 1").await.unwrap_err();
         assert!(refused.contains("password authentication failed"), "{refused}");

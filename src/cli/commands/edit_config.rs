@@ -94,7 +94,7 @@ impl EditConfig {
         let mut after = before.clone();
         if let Some(file) = &self.replace {
             let [new, old] = [read(file, console)?, after].map(|keys| Value::Object(keys).to_string());
-            let whole = config::with_daemons_keys(&new, &old);
+            let whole = config::with_rotation(config::with_daemons_keys(&new, &old), &old);
             after = serde_json::from_str(&whole).map_err(|why| CliError::file(file, why))?;
         }
         if let Some(file) = &self.apply {

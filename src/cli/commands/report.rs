@@ -205,9 +205,11 @@ async fn cluster_part(
 
 /// A journal without the statements that PostgreSQL has logged, which can contain passwords. Their further lines are indented.
 fn without_statements(journal: &str) -> String {
-    const MARKS: [&str; 5] = [
+    const MARKS: [&str; 7] = [
         "STATEMENT: ",
         "QUERY: ",
+        "CONTEXT: ",
+        "Query Text: ",
         " statement: ",
         " execute ",
         "arameters: $",
@@ -218,10 +220,14 @@ fn without_statements(journal: &str) -> String {
         if is_statement && (message.is_empty() || message.starts_with([' ', '\t'])) {
             continue;
         }
-        let end = MARKS
+        // PostgreSQL's errors quote parts of the statement. Unlike the daemon, it puts two spaces after the severity.
+        let quoted = line
+            .find("ERROR:  ")
+            .and_then(|at| Some(at + line[at..].find('"')?));
+        let marked = MARKS
             .iter()
-            .filter_map(|mark| Some(line.find(mark)? + mark.len()))
-            .min();
+            .filter_map(|mark| Some(line.find(mark)? + mark.len()));
+        let end = marked.chain(quoted).min();
         is_statement = end.is_some();
         text += &end.map_or(format!("{line}\n"), |end| format!("{}{STARS}\n", &line[..end]));
     }
@@ -270,5 +276,10 @@ mod tests {
             super::STARS
         );
         assert_eq!(super::without_statements(journal), shown);
+        let error = super::without_statements("[7] ERROR:  syntax error at or near \"secret\"");
+        assert_eq!(
+            error,
+            format!("[7] ERROR:  syntax error at or near {}\n", super::STARS)
+        );
     }
 }

@@ -40,15 +40,25 @@ pub fn with_daemons_keys(config: &str, current: &str) -> String {
     let present = object(current).unwrap_or_default();
     let kept = [drain::KEY, SEAL].into_iter();
     let kept = kept.filter_map(|key| Some((key, present.get(key)?.clone())));
-    let config = kept.fold(config.to_owned(), |config, (key, value)| {
+    kept.fold(config.to_owned(), |config, (key, value)| {
         sync_defaults::with_default(config, key, value)
-    });
+    })
+}
+
+/// A whole configuration from a file, with the rotation of `current` instead of its own: only `rotate-passwords` begins and ends one.
+pub fn with_rotation(config: String, current: &str) -> String {
+    let present = object(current).unwrap_or_default();
     let rotation = present.get(SECTION).and_then(|section| section.get(ROTATION));
-    let Some((rotation, mut keys)) = rotation.zip(object(&config).ok()) else {
+    let Ok(mut keys) = object(&config) else {
         return config;
     };
-    if let Some(section) = seal::child(&mut keys, SECTION) {
-        section.entry(ROTATION).or_insert(rotation.clone());
+    if let Some(Value::Object(section)) = keys.get_mut(SECTION) {
+        section.shift_remove(ROTATION);
+    }
+    if let Some(rotation) = rotation
+        && let Some(section) = seal::child(&mut keys, SECTION)
+    {
+        section.insert(ROTATION.to_owned(), rotation.clone());
     }
     Value::Object(keys).to_string()
 }
@@ -269,7 +279,8 @@ mod tests {
     #[test]
     fn a_whole_configuration_does_not_end_a_rotation() {
         let current = r#"{"postgresql":{"password_rotation":{"salt":"s","confirmed":true}}}"#;
-        assert_eq!(with_daemons_keys("{}", current), current);
+        assert_eq!(with_rotation("{}".to_owned(), current), current);
+        assert_eq!(with_rotation(current.to_owned(), "{}"), r#"{"postgresql":{}}"#);
     }
 
     #[test]

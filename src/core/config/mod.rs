@@ -84,7 +84,9 @@ mod yaml_errors;
 
 pub use access::{AccessRule, AccessRules, PG_HBA, PG_IDENT, PROXY_ACCESS};
 pub use allowlist::Allowed;
-pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters, with_daemons_keys};
+pub use amend::{
+    NewParameters, amended, entity_tag, is_meant, new_parameters, with_daemons_keys, with_rotation,
+};
 pub use backup::{BackupConfig, FormerParameters, Retention, archive_method};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{can_be_sealed, changed_commands, without_commands};

@@ -16,7 +16,7 @@ use super::sync::may_acknowledge;
 use super::tolerance::outage_without;
 use super::view::{View, is_healthy};
 use crate::cluster::{
-    Act, Activity, Drain, Fitness, MemberName, Refusal, Report, SyncMode, VipStatus, refusal,
+    Act, Activity, Drain, Fitness, Member, MemberName, Refusal, Report, SyncMode, VipStatus, refusal,
 };
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -72,7 +72,7 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
         .filter(|it| voters.all.contains(&it.info.raft_id))
         .count();
     let copies = working()
-        .filter(|it| it.postgres.is_some() && is_healthy(view, it))
+        .filter(|it| it.postgres.is_some() && keeps_up(view, it))
         .count();
     let why = if 2 * votes <= voters.all.len() {
         Some("the remaining voters would not be a majority".to_owned())
@@ -90,7 +90,7 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
     let text = format!("the cluster cannot spare {name}: {why}");
     let names = || others().map(|it| &it.info.name);
     let is_behind =
-        |name: &&MemberName| report(name).is_some_and(|it| it.postgres.is_some() && !is_healthy(view, it));
+        |name: &&MemberName| report(name).is_some_and(|it| it.postgres.is_some() && !keeps_up(view, it));
     if let Some(other) = lost_member(view, name) {
         Err(refusal!(NotPossible, "{text}, because {other} is unreachable"))
     } else if let Some(other) = names().find(|other| drained.contains_key(other)) {
@@ -105,6 +105,17 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
     } else {
         Err(refusal!(NotPossible, "{text}"))
     }
+}
+
+/// Whether it is healthy, and as a standby also gets the primary's commits. One that has stalled still shows that it streams.
+fn keeps_up(view: &View<'_>, report: &Report) -> bool {
+    let (state, name) = (view.state, report.member());
+    let is_unfit = |member: &Member| may_acknowledge(member) && matches!(member.fitness, Fitness::Unfit(_));
+    let is_left_out =
+        should_acknowledge(view, report) && !state.sync.acknowledges(name, report.info.incarnation);
+    let lags =
+        state.primacy.holder() != Some(name) && (is_left_out || state.member(name).is_some_and(is_unfit));
+    is_healthy(view, report) && !lags
 }
 
 /// Another member that is unreachable, and not drained.
@@ -139,6 +150,27 @@ pub fn remaining(view: &View<'_>, name: &MemberName, voters: &Voters, grace_ms: 
         .is_some_and(|quorum| quorum.members.contains_key(name));
     if !state.sync.is_settled() || (is_needed && super::sync::is_changing(view)) {
         return Some("changing the synchronous set".to_owned());
+    }
+    // A drained member stays in a quorum together with every other one that keeps up.
+    let is_alone = is_needed
+        && state
+            .sync
+            .current()
+            .is_some_and(|quorum| quorum.members.len() == 1);
+    let could_help = |other: &Member| {
+        let other_name = &other.info.name;
+        ![name, primary.member()].contains(&other_name)
+            && may_acknowledge(other)
+            && !is_local_standby(state, view.settings, other_name)
+            && view
+                .fresh(other_name)
+                .is_some_and(|it| !it.report.monitoring.delays_replay())
+    };
+    if is_alone
+        && view.settings.synchronous_mode == SyncMode::Quorum
+        && state.members.values().any(could_help)
+    {
+        return Some("waiting until another standby acknowledges commits".to_owned());
     }
     let report = &view.fresh(name)?.report;
     let holds_vip = |report: &Report| report.monitoring.vip.is_some_and(|(_, is_here)| is_here);

@@ -126,6 +126,8 @@ mod tests {
         settings: drained=b; sync: quorum=1/c | drain b | accepted: transferring Raft leadership
         settings: drained=c; sync: quorum=1/b | drain c | accepted: waiting for its long transactions
         settings: drained=c; sync: quorum=1/b; c: transaction=0 | drain c | done: c is drained, and can be turned off
+        sync: mode=quorum quorum=1/c | drain c | not-yet: the cluster cannot spare c: no standby would be left, because b is not running or not streaming
+        b: unfit=lagging | drain c | not-yet: the cluster cannot spare c: no standby would be left, because b is not running or not streaming
         settings: drained=c; sync: quorum=1/b; c: transaction=0 | stop c | done: c is drained, and can be turned off
         settings: drained=c; sync: quorum=1/b; c: transaction=2000 | drain c | accepted: waiting for its long transactions
         settings: drained=c; sync: quorum=1/b; b: age=5000 | drain c | not-possible: the cluster cannot spare c: the remaining voters would not be a majority, because b is unreachable
