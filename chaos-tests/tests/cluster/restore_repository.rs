@@ -102,6 +102,9 @@ async fn a_new_cluster_does_not_admit_whom_the_lost_one_rejected() {
     lost.nodes[0]
         .command("edit-config --force -p app.kept=always")
         .await;
+    // Applying it rewrites pg_hba.conf.
+    let is_set = async || lost.nodes[0].postgres.sql("SHOW app.kept").await.is_ok();
+    lost.until("the parameter", RETURN_S, is_set).await;
     crate::adoption::append(&lost.nodes[0], "pg_hba.conf", BY_HAND);
     lost.await_first_backup().await;
     let info = lost.dir().join("repository/backup/main/backup.info");
