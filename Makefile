@@ -96,6 +96,7 @@ test-watchdog: prepare
 
 ## Test the role in configs/ansible on three containers with systemd: installation, updates under load, refusals and a reboot. Requires root,
 ## Debian, and the packages ansible-core, systemd-container and debootstrap. ONLY=cluster, witness or maintenance selects one scenario.
+## The last one fails if writes pause for longer than MAX_PAUSE_MS (default 1000); raise that on a slow machine.
 test-ansible: prepare
 	$(call build_daemon,integration)
 	$(call daemon,integration) chaos-tests/ansible/run $(ONLY)
