@@ -196,15 +196,18 @@ async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_
     let (primary, _) = cluster.await_separate_raft_leader(20).await;
     let standby = cluster.others(primary)[0];
     let clients = Clients::start(&cluster).await;
-    let piece = "SELECT pg_logical_emit_message(false, 'writer_rows', repeat('a', 700000))";
+    // Without space for another WAL segment, only its WAL receiver would exit. So it gets one, and fails to extend a table.
+    cluster.sql(crate::SWITCH_SEGMENT).await;
+    cluster.sql("CREATE TABLE filler (n int)").await;
+    let postgres = &cluster.nodes[standby].postgres;
+    let has_table = async || postgres.sql("TABLE filler").await.is_ok();
+    cluster.until("the table", RETURN_S, has_table).await;
     cluster.disks[standby].fill();
     cluster
-        .until("the standby's end", 30, async || {
-            // Until it needs another WAL segment.
-            let _ = cluster.nodes[primary].postgres.sql(piece).await;
-            cluster.nodes[standby].postgres.postmaster_pid().is_none()
-        })
+        .sql("INSERT INTO filler SELECT generate_series(1, 50000)")
         .await;
+    let has_ended = async || postgres.postmaster_pid().is_none();
+    cluster.until("the standby's end", 30, has_ended).await;
     await_disk_condition(&cluster, standby, primary, "is full").await;
     clients.await_writes(&cluster).await;
     cluster.disks[standby].free();
