@@ -130,10 +130,11 @@ impl Postmaster {
         }
     }
 
-    /// The process in postmaster.pid, if it is a zombie.
+    /// The process in postmaster.pid, if it is a zombie or is about to become one.
     fn zombie(&self) -> Option<i32> {
         let text = files::read(&self.postgres.data_dir().join("postmaster.pid")).ok()??;
         let pid = text.lines().next()?.trim().parse().ok()?;
-        (Process::of(pid).stat().ok()?.state == 'Z').then_some(pid)
+        let is_zombie = Process::of(pid).stat().ok()?.state == 'Z';
+        (is_zombie || self.holder(&text) == Holder::Dead).then_some(pid)
     }
 }

@@ -120,8 +120,13 @@ impl Fixture {
         }
     }
 
-    /// Starts PostgreSQL and waits until it answers.
+    /// Starts PostgreSQL and waits until it answers. Like the daemon, it first waits until the previous postmaster is reaped, which
+    /// is not up to the guard if that has died too.
     pub(crate) async fn start(&self, guard: &Guard) -> (i32, Client) {
+        let lock = std::fs::read_to_string(self.data().join("postmaster.pid")).unwrap_or_default();
+        if let Some(previous) = lock.lines().next().and_then(|line| line.parse().ok()) {
+            eventually("the end of the previous postmaster", || comm(previous).is_empty()).await;
+        }
         let pid = guard.start(self.spec()).await.unwrap();
         (pid, self.client().await)
     }
