@@ -205,6 +205,9 @@ pub struct Measurements {
     /// Whether a reload would change the section `postgresql`, with which the other rehearsals are made.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_file_changed: bool,
+    /// The changed keys of its node file that only a restart of the daemon applies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_keys: Vec<String>,
     /// When these results were obtained.
     pub rehearsed: RehearsalTimes,
     /// `None` without data.
@@ -230,6 +233,9 @@ pub struct Measurements {
     /// Set if this node has repeatedly failed to reach the virtual IP, although it once could.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_failure: Option<VipFailure>,
+    /// Whether it has tried, and never could. It then shows nothing about the holder.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_never_reached_vip: bool,
     /// The data directories that it keeps besides its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<SetAside>,

@@ -208,7 +208,7 @@ pub fn overridden_settings(
     let unverified = settings.unverified.iter();
     let mut found = Vec::from_iter(
         unverified
-            .map(|key| format!("{key} (not in force, because settings_seal is invalid or outdated here)")),
+            .map(|key| format!("{key} (not in force, because settings_seal is invalid or outdated here; check postgresql.settings_key)")),
     );
     for (name, value) in operator_parameters(&dynamic.parameters) {
         // It only stands in for a real command.

@@ -93,6 +93,13 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
         );
         found.push(Condition::new(Code::BinaryOutdated, text));
     }
+    if let Some(all) = all.filter(|all| !all.pending_keys.is_empty()) {
+        let text = format!(
+            "changes of its node file require a restart of the daemon: {}. Hint: restart its service, or undo them",
+            list(&all.pending_keys)
+        );
+        found.push(Condition::new(Code::RestartPending, text));
+    }
     if let Some(all) = all.filter(|all| !all.suspended.is_empty()) {
         let text = format!(
             "these PostgreSQL processes are suspended: {}",

@@ -341,6 +341,12 @@ const SITUATIONS: &[Situation] = {
             for n in 0..3 { report(f, n).monitoring.vip = Some(([10, 0, 0, 9].into(), n == 0)); }
             measured(f, 2).vip_failure = Some(crate::cluster::VipFailure { holder: name(0), ports: [5432].into(), ..Default::default() });
         }),
+        ("the other standby has never reached it", Critical, |f| {
+            for n in 0..3 { report(f, n).monitoring.vip = Some(([10, 0, 0, 9].into(), n == 0)); }
+            measured(f, 1).has_never_reached_vip = true;
+            measured(f, 2).vip_failure = Some(crate::cluster::VipFailure { holder: name(0), ports: [5432].into(), ..Default::default() });
+        }),
+        ("a key of the node file awaits a restart", Warning, |f| measured(f, 2).pending_keys = vec!["vip".to_owned()]),
         ("the primary's disk hangs", Critical, |f| fail(f, 0, Test::DataDisk, 6_000)),
         ("the primary's disk is slow", Warning, |f| fail(f, 0, Test::DataDisk, 0)),
         ("a standby's Raft disk fails", Warning, |f| fail(f, 2, Test::RaftDisk, 6_000)),

@@ -129,10 +129,10 @@ fn unreachable_vip(evidence: &Evidence<'_>) -> Option<Condition> {
     });
     let (observers, failures): (Vec<&MemberName>, Vec<_>) = failures.unzip();
     let ports = list(BTreeSet::from_iter(failures.iter().flat_map(|it| &it.ports)));
-    let testing = evidence
-        .reports
-        .values()
-        .filter(|report| report.monitoring.vip.is_some());
+    let testing = evidence.reports.values().filter(|report| {
+        let measured = report.monitoring.measurements.as_ref();
+        report.monitoring.vip.is_some() && !measured.is_some_and(|it| it.has_never_reached_vip)
+    });
     let is_critical = observers.len() > 1 || observers.len() + 1 >= testing.count();
     let (member, text) = match observers[..] {
         [] => return None,

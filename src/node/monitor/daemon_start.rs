@@ -25,6 +25,8 @@ pub(super) struct Obstacles {
     pub(super) error: Option<String>,
     /// See [`Measurements::is_file_changed`](matriarch_core::cluster::Measurements::is_file_changed).
     pub(super) is_file_changed: bool,
+    /// See [`Measurements::pending_keys`](matriarch_core::cluster::Measurements::pending_keys).
+    pub(super) pending_keys: Vec<String>,
 }
 
 impl Obstacles {
@@ -89,10 +91,10 @@ impl Check for DaemonStart {
             self.store = Some((begun, files));
         }
         let config = input.config.clone();
-        let is_changed = tokio::task::spawn_blocking(move || is_file_changed(&config));
+        let changes = tokio::task::spawn_blocking(move || file_changes(&config));
         let found = Obstacles {
             error,
-            is_file_changed: is_changed.await.map_err(Failure::transient)?,
+            ..changes.await.map_err(Failure::transient)?
         };
         self.is_unconfirmed = found.any() && !self.found.1.any() && !self.is_unconfirmed;
         if !self.is_unconfirmed {
@@ -103,9 +105,20 @@ impl Check for DaemonStart {
 }
 
 /// Blocking. The trial reports an invalid file.
-fn is_file_changed(running: &Config) -> bool {
-    let loaded = config::load(&running.path, &std::env::vars().collect());
-    loaded.is_ok_and(|new| config::reread(running, new.config).config.postgresql != running.postgresql)
+fn file_changes(running: &Config) -> Obstacles {
+    let Ok(loaded) = config::load(&running.path, &std::env::vars().collect()) else {
+        return Obstacles::default();
+    };
+    let mut file = loaded.config;
+    // `run --witness` ignores the section.
+    file.postgresql = file.postgresql.filter(|_| running.postgresql.is_some());
+    let reloaded = config::reread(running, file.clone()).config;
+    let pending = config::reread(&reloaded, file).needs_restart;
+    Obstacles {
+        error: None,
+        is_file_changed: reloaded.postgresql != running.postgresql,
+        pending_keys: pending.into_iter().map(str::to_owned).collect(),
+    }
 }
 
 /// Why the daemon would not start. The trial is a process of its own, because the storage engine can abort on a damaged store.

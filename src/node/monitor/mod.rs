@@ -190,6 +190,7 @@ impl Monitor {
             ..measured.rehearsed
         };
         let (replication_errors, peer_errors) = connections.map(|it| (it.streams, it.others)).unzip();
+        let vip = self.vip.value().cloned().unwrap_or_default();
         Some(Measurements {
             error,
             error_topic: topic.filter(|topic| *topic != Topic::All),
@@ -199,6 +200,7 @@ impl Monitor {
             installation,
             daemon_error: obstacles.error,
             is_file_changed: obstacles.is_file_changed,
+            pending_keys: obstacles.pending_keys,
             rehearsed,
             scrub,
             rotation: self.rotation.value().cloned().flatten(),
@@ -207,7 +209,8 @@ impl Monitor {
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
             stalled_subscriptions: self.stalled.value().cloned().unwrap_or_default(),
             suspended: self.suspended.value().cloned().unwrap_or_default(),
-            vip_failure: self.vip.value().cloned().flatten(),
+            vip_failure: vip.failure,
+            has_never_reached_vip: vip.has_never_reached,
             ..measured
         })
     }

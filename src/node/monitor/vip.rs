@@ -39,6 +39,8 @@ pub(super) struct Target {
     is_served: bool,
     /// The hosts of the remaining members, in the network of that address if they have one there.
     others: Vec<String>,
+    /// Whether one of them has yet to report its networks. Its host could be in another network, and would show nothing about this one.
+    has_unknown: bool,
 }
 
 impl Target {
@@ -48,13 +50,10 @@ impl Target {
             let (address, is_there) = report.monitoring.vip?;
             is_there.then_some((report, address))
         })?;
+        let others = reports.filter(|it| it.member() != holder.member());
         let host = |report: &Report| {
-            let networks = report
-                .monitoring
-                .measurements
+            let own = networks(report)?
                 .iter()
-                .flat_map(|all| all.networks.iter().flatten());
-            let own = networks
                 .filter_map(|network| network.parse::<ipnet::IpNet>().ok())
                 .find(|network| network.contains(&address) && network.addr() != address);
             own.map(|network| network.addr().to_string())
@@ -72,23 +71,33 @@ impl Target {
                     .conditions
                     .iter()
                     .all(|it| it.code != Code::ProxyDown),
-            others: reports
-                .filter(|it| it.member() != holder.member())
-                .filter_map(host)
-                .collect(),
+            has_unknown: others.clone().any(|it| networks(it).is_none()),
+            others: others.filter_map(host).collect(),
         })
     }
+}
+
+fn networks(report: &Report) -> Option<&Vec<String>> {
+    report.monitoring.measurements.as_ref()?.networks.as_ref()
+}
+
+/// See [`Measurements`](matriarch_core::cluster::Measurements).
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct VipResult {
+    pub(super) failure: Option<VipFailure>,
+    pub(super) has_never_reached: bool,
 }
 
 #[derive(Default)]
 pub(super) struct VipReachability {
     found: Reachability,
     clients_due: Moment,
+    has_never_reached: bool,
 }
 
 impl Check for VipReachability {
     type Input = Input;
-    type Value = Option<VipFailure>;
+    type Value = VipResult;
     const SUBJECT: &str = "the virtual IP";
     const DEADLINE_MS: u64 = 30_000;
 
@@ -118,7 +127,10 @@ impl Check for VipReachability {
         if self.found.is_undecided() {
             return Err(transient!("it has not reached the virtual IP yet"));
         }
-        Ok(self.found.failure().cloned())
+        Ok(VipResult {
+            failure: self.found.failure().cloned(),
+            has_never_reached: self.has_never_reached,
+        })
     }
 }
 
@@ -155,12 +167,13 @@ impl VipReachability {
                 .map_err(|why| transient!("could not access {}: {why}", file.display()))
         });
         let known = known.await.map_err(Failure::transient)??;
+        self.has_never_reached = known.is_empty();
         self.found.record(Attempt {
             at,
             holder: target.holder.clone(),
             lost: &lost & &known,
             is_complete,
-            elsewhere: (!target.others.is_empty()).then_some(elsewhere),
+            elsewhere: (target.has_unknown || !target.others.is_empty()).then_some(elsewhere),
         });
         Ok(())
     }
@@ -234,4 +247,27 @@ fn remember(file: &Path, address: IpAddr, mut ports: BTreeSet<u16>) -> io::Resul
         durable::replace(file, text.as_bytes())?;
     }
     Ok(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use matriarch_core::cluster::Measurements;
+
+    #[test]
+    fn a_member_whose_networks_are_unknown_is_no_comparison() {
+        let facts = crate::api::fixtures::facts(1);
+        let mut reports = Vec::from_iter(facts.members.iter().map(|it| it.report.clone()));
+        reports[0].monitoring.vip = Some(([10, 9, 0, 100].into(), true));
+        reports[1].monitoring.measurements = None;
+        reports[2].monitoring.measurements = Some(Arc::new(Measurements {
+            networks: Some(vec!["10.9.0.3/24".to_owned()]),
+            ..Measurements::default()
+        }));
+        let target = Target::among(reports.iter()).unwrap();
+        assert_eq!(
+            (target.others, target.has_unknown),
+            (vec!["10.9.0.3".to_owned()], true)
+        );
+    }
 }
