@@ -440,9 +440,12 @@ impl CertificateWatch {
                 _ => RETRY_MS,
             };
             let (of_node, of_server) = (Arc::clone(&current), server.clone());
-            let read = move || Certificates {
-                has_server,
-                ..Certificates::read(&of_node, of_server)
+            let renewal = self.renewal.clone();
+            let read = move || {
+                let mut known = Certificates::read(&of_node, of_server);
+                let foreign = renewal.foreign_certificates();
+                known.unusable.extend(foreign.as_ref().map(ToString::to_string));
+                Certificates { has_server, ..known }
             };
             if let Ok(known) = tokio::task::spawn_blocking(read).await {
                 for warning in known.warnings.iter().filter(|warning| !said.contains(*warning)) {

@@ -1,7 +1,9 @@
 //! The current node file: read again on SIGHUP and `POST /reload`, and published to its users.
 
+use matriarch_base::tls::client::{certificates, is_foreign};
 use matriarch_core::config::{Config, Ctl, Loaded, Problem, load, operator, reread};
 use matriarch_watch::Latest;
+use rustls_pki_types::CertificateDer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -12,6 +14,12 @@ pub struct Renewal {
     publish: watch::Sender<Arc<Config>>,
     /// The keys of the [exposures](Loaded::exposures) with which the daemon has started.
     exposed: Vec<String>,
+    /// The contents of `raft.certfile` when the files were last applied.
+    certificate: watch::Sender<Vec<CertificateDer<'static>>>,
+}
+
+fn own_certificate(config: &Config) -> Option<Vec<CertificateDer<'static>>> {
+    certificates(config.raft.certfile.as_ref()?).ok()
 }
 
 impl Renewal {
@@ -19,11 +27,13 @@ impl Renewal {
     pub fn new(config: Arc<Config>, env: BTreeMap<String, String>) -> Self {
         let exposures = load(&config.path, &env).map_or(Vec::new(), |loaded| loaded.exposures);
         let exposed = exposures.into_iter().map(|it| it.key).collect();
+        let certificate = watch::Sender::new(own_certificate(&config).unwrap_or_default());
         let (publish, _) = watch::channel(config);
         Self {
             env,
             publish,
             exposed,
+            certificate,
         }
     }
 
@@ -34,7 +44,43 @@ impl Renewal {
 
     /// Publishes the current configuration again, so that the files it names are read again.
     pub fn repeat(&self) {
-        self.publish.send_modify(|_| ());
+        match self.foreign_certificates() {
+            Some(problem) => tracing::error!("could not reload the certificates: {problem}"),
+            None => self.apply(self.publish.latest()),
+        }
+    }
+
+    /// Why the files of the peer port are those of another cluster, and would cut this node off. The CAs must include the issuers of the
+    /// new certificate and of the one in use; the latter stands for the other members' certificates.
+    pub fn foreign_certificates(&self) -> Option<Problem> {
+        let config = self.publish.latest();
+        let authorities = config.raft.cafile.as_ref()?;
+        let shown = authorities.display();
+        let (key, why) = if is_foreign(&own_certificate(&config)?, authorities) {
+            ("raft.certfile", format!("no CA in {shown} has issued it"))
+        } else if is_foreign(&self.certificate.latest(), authorities) {
+            (
+                "raft.cafile",
+                format!("{shown} lacks the CA of the certificate that is in use"),
+            )
+        } else {
+            return None;
+        };
+        Some(Problem {
+            source_name: config.path.display().to_string(),
+            line: None,
+            key: key.to_owned(),
+            message: format!(
+                "{why}. Hint: restore the files of this cluster; to change the CA, list both until all nodes have new certificates"
+            ),
+        })
+    }
+
+    fn apply(&self, config: Arc<Config>) {
+        if let Some(certificate) = own_certificate(&config) {
+            self.certificate.send_replace(certificate);
+        }
+        self.publish.send_replace(config);
     }
 
     /// Reads and applies the file. An invalid file changes nothing; problems and warnings are logged.
@@ -52,7 +98,7 @@ impl Renewal {
     /// Reads the file without applying it.
     ///
     /// # Errors
-    /// All problems in the file, or the settings that would newly expose a password, or the file is that of another cluster.
+    /// All problems in the file, or the settings that would newly expose a password, or the file or its certificates are those of another cluster.
     pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
         let old = self.publish.latest();
         let loaded = load(&old.path, &self.env)?;
@@ -69,6 +115,7 @@ impl Renewal {
         }
         let mut new = loaded.exposures.clone();
         new.retain(|it| !self.exposed.contains(&it.key));
+        new.extend(self.foreign_certificates());
         if new.is_empty() { Ok(loaded) } else { Err(new) }
     }
 
@@ -93,7 +140,7 @@ impl Renewal {
         } else {
             tracing::info!("reloaded the configuration file");
         }
-        self.publish.send_replace(Arc::new(new.config));
+        self.apply(Arc::new(new.config));
     }
 }
 

@@ -96,6 +96,54 @@ async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_clusters_certificates_are_refused_and_a_ca_is_changed_in_steps() {
+    let options = Options {
+        raft: RAFT_FILES.to_owned(),
+        ..Options::long_lease()
+    };
+    let mut cluster = TestCluster::new(3, options);
+    let (old, new) = (Authority::new(), Authority::new());
+    old.certify(&cluster, 300);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_converged(STARTUP_S).await;
+    let file = cluster.nodes[primary].file();
+    let status = async || matriarch(&["-c", file.to_str().unwrap(), "status"]).await.1;
+    let trust = |roots: &str| {
+        for node in &cluster.nodes {
+            std::fs::write(node.dir.join("ca.pem"), roots).unwrap();
+        }
+    };
+    let reload = async |text: &str| {
+        for node in &cluster.nodes {
+            let (_, body) = node.rest.request("POST", "/reload", "").await;
+            assert!(body.contains(text), "{body}");
+        }
+    };
+
+    new.certify(&cluster, 300);
+    let foreign = "lacks the CA of the certificate that is in use";
+    reload(foreign).await;
+    let is_reported = async || status().await.matches(foreign).count() == 3;
+    cluster
+        .until("a report of each node", RETURN_S, is_reported)
+        .await;
+    trust(&old.root);
+    reload("has issued it").await;
+    let loaded = "raft.certfile: now using the certificate";
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains(loaded)));
+
+    trust(&format!("{}{}", old.root, new.root));
+    reload("reload scheduled").await;
+    trust(&new.root);
+    reload("reload scheduled").await;
+    let is_applied = async || {
+        cluster.nodes.iter().all(|node| node.log().contains(loaded)) && !status().await.contains("raft.c")
+    };
+    cluster.until("the new certificates", RETURN_S, is_applied).await;
+    assert_eq!(cluster.await_converged(RETURN_S).await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_of_version_1_is_refused_with_a_remedy() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),

@@ -67,23 +67,43 @@ pub fn client_config(
 /// # Errors
 /// A file cannot be read, or that client would reject the certificate.
 pub fn verify_server_file(certificate: &Path, authorities: &Path) -> Result<(), Invalid> {
+    match verify(&certificates(certificate)?, authorities)? {
+        Err(why) if is_unknown_issuer(&why) => Err(Invalid(format!(
+            "no CA in {} has issued it",
+            authorities.display()
+        ))),
+        verified => verified.map_err(Invalid::new),
+    }
+}
+
+/// Whether it is certain that none of these CAs has issued the certificate. That is not known of one that has expired.
+pub fn is_foreign(chain: &[CertificateDer<'_>], authorities: &Path) -> bool {
+    matches!(verify(chain, authorities), Ok(Err(why)) if is_unknown_issuer(&why))
+}
+
+fn is_unknown_issuer(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)
+    )
+}
+
+fn verify(chain: &[CertificateDer<'_>], authorities: &Path) -> Result<Result<(), Error>, Invalid> {
     let provider = Arc::new(crate::tls::provider());
     let verifier = Verifier::new(Verification::Signed, Some(authorities), provider)?;
-    let chain = certificates(certificate)?;
     let (own, intermediates) = chain
         .split_first()
         .ok_or_else(|| Invalid::new("the file has no certificate"))?;
     let name = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
     let verified = verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now());
-    verified.map(drop).map_err(|why| match why {
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            Invalid(format!("no CA in {} has issued it", authorities.display()))
-        }
-        other => Invalid::new(other),
-    })
+    Ok(verified.map(drop))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Invalid> {
+/// The certificates in a PEM file.
+///
+/// # Errors
+/// The file cannot be read, or is invalid.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Invalid> {
     CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect)
         .map_err(|error| Invalid(format!("{}: {error}", path.display())))

@@ -111,10 +111,8 @@ pub fn check_spare(view: &View<'_>, name: &MemberName, voters: &Voters) -> Resul
 fn keeps_up(view: &View<'_>, report: &Report) -> bool {
     let (state, name) = (view.state, report.member());
     let is_unfit = |member: &Member| may_acknowledge(member) && matches!(member.fitness, Fitness::Unfit(_));
-    let is_left_out =
-        should_acknowledge(view, report) && !state.sync.acknowledges(name, report.info.incarnation);
-    let lags =
-        state.primacy.holder() != Some(name) && (is_left_out || state.member(name).is_some_and(is_unfit));
+    let lags = state.primacy.holder() != Some(name)
+        && (is_left_out(view, report) || state.member(name).is_some_and(is_unfit));
     is_healthy(view, report) && !lags
 }
 
@@ -219,9 +217,17 @@ pub fn why_not_redundant(view: &View<'_>, name: &MemberName) -> Option<String> {
     if let Some(defect) = Capabilities::of(view).worst(report, Effect::Avoid) {
         return Some(defect.text);
     }
-    let is_missing =
-        should_acknowledge(view, report) && !state.sync.acknowledges(name, report.info.incarnation);
-    (is_missing || !state.sync.is_settled()).then(|| "it is not a synchronous standby yet".to_owned())
+    (is_left_out(view, report) || !state.sync.is_settled())
+        .then(|| "it is not a synchronous standby yet".to_owned())
+}
+
+/// Whether the synchronous set lacks this member, although it would have it if it kept up.
+pub(super) fn is_left_out(view: &View<'_>, report: &Report) -> bool {
+    should_acknowledge(view, report)
+        && !view
+            .state
+            .sync
+            .acknowledges(report.member(), report.info.incarnation)
 }
 
 /// Whether this member belongs in the synchronous set whenever it streams.

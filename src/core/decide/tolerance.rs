@@ -3,7 +3,7 @@
 //! The other members are assumed to do their duty: a standby promises when it is fenced, and keeps the WAL that it has reported.
 
 use super::capabilities::{Baseline, Capabilities, Effect};
-use super::drain::should_acknowledge;
+use super::drain::is_left_out;
 use super::rules::{Verdict, plan};
 use super::view::{ReceivedReport, View, last_lsn};
 use crate::cluster::apply::apply;
@@ -50,8 +50,7 @@ pub fn outage_without(
     };
     let mut latest: BTreeMap<_, _> = reports.iter().map(received).collect();
     let epoch = state.epoch;
-    let mut is_first = true;
-    for _ in 0..MAX_STEPS {
+    for step in 0..MAX_STEPS {
         let view = View {
             now,
             state: &state,
@@ -69,12 +68,8 @@ pub fn outage_without(
             partners: &[],
         };
         // A standby that the quorum leaves out although it is wanted does not keep up, and would not after the loss either.
-        if std::mem::take(&mut is_first) && state.sync.is_settled() {
-            let is_left_out = |report: &Report| {
-                should_acknowledge(&view, report)
-                    && !state.sync.acknowledges(report.member(), report.info.incarnation)
-            };
-            let stalled = reports.values().filter(|report| is_left_out(report));
+        if step == 0 && state.sync.is_settled() {
+            let stalled = reports.values().filter(|report| is_left_out(&view, report));
             for name in Vec::from_iter(stalled.map(|report| report.member())) {
                 latest.remove(name);
             }

@@ -99,10 +99,12 @@ before=$(files)
 refuses "matriarch init --scope other $N1 $N2 $N3" 'node.yml exists and differs'
 refuses 'matriarch init --scope other --renew' 'lacks this CA'
 refuses "matriarch init --output same-name --port-offset 20 $N1 $N2 $N3" 'holds a database cluster'
+refuses "matriarch init --scope nested --port-offset 20 --data-dir /var/lib/postgresql/cluster1/new $N1 $N2 $N3" 'is inside one'
 several='how-to/several-clusters.md|Run several clusters on the same machines'
 for machine in $N1 $N2 $N3; do run $machine "$several|1"; done
 run_init "$several|2"
 await "a healthy second cluster" run $N2 "$several|3"
+refuses "matriarch init --scope same-ports --port-offset 10 $N1 $N2 $N3" 'another cluster has port 2232'
 run_printed 'matriarch init --scope cluster2 --renew'
 run $N3 "$several|3" | grep cluster2
 for machine in $N1 $N2 $N3; do on $machine 'systemctl stop matriarch@cluster2' & done

@@ -38,6 +38,17 @@ impl Deployment {
             "{home}/node.yml exists and differs. Hint: a further cluster needs its own --scope and --port-offset"
         );
         let mut commands = vec![format!("{} <{place}/node.yml", self.require(&is_ours, &why))];
+        let address = self.node.values("raft.self_addr");
+        if let Some(port) = address
+            .iter()
+            .find_map(|it| it.rsplit(':').next()?.parse::<u16>().ok())
+        {
+            let is_free = format!(
+                "test -e {home}/node.yml || ! grep -qsw 'self_addr:.*:{port}' /etc/matriarch*/node.yml"
+            );
+            let why = format!("another cluster has port {port}. Hint: choose another --port-offset");
+            commands.push(self.require(&is_free, &why));
+        }
         let mut start = Vec::new();
         let is_path = |dir: &&str| is_plain(dir, &['/', '-', '_', '.']);
         for dir in self
@@ -46,10 +57,17 @@ impl Deployment {
             .into_iter()
             .filter(is_path)
         {
-            if self.instance.is_further() {
-                let is_free = format!("test -e {home}/node.yml || test ! -e {dir}/PG_VERSION");
-                let why =
-                    format!("{dir} holds a database cluster. Hint: choose another --scope or --data-dir");
+            // A first cluster may adopt its data directory.
+            let above = Path::new(dir)
+                .ancestors()
+                .skip(usize::from(!self.instance.is_further()));
+            let above = above.filter(|it| it.components().count() > 2);
+            let tests = Vec::from_iter(above.map(|it| format!("test ! -e {}/PG_VERSION", it.display())));
+            if !tests.is_empty() {
+                let is_free = format!("test -e {home}/node.yml || {{ {}; }}", tests.join(" && "));
+                let why = format!(
+                    "{dir} holds a database cluster, or is inside one. Hint: choose another --scope or --data-dir"
+                );
                 commands.push(self.require(&is_free, &why));
             }
             // The node's distribution may not be that of this machine.

@@ -393,10 +393,13 @@ impl Init {
             "When {name} has the address {}, run these commands:\n",
             new.host
         ))?;
-        console.say(&files.renew(&format!("{edit} && systemctl restart {service}"))?)?;
-        others
-            .iter()
-            .try_for_each(|other| console.say(&format!("  ssh root@{} \"{edit}\"", other.host)))
+        let mut commands = files.renew(&format!("{edit} && systemctl restart {service}"))?;
+        commands.extend(
+            others
+                .iter()
+                .map(|other| format!(" &&\n    ssh root@{} \"{edit}\"", other.host)),
+        );
+        console.say(&commands)
     }
 
     /// Issues the certificates of these nodes, with the shared names of this and all earlier runs.
