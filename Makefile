@@ -142,6 +142,7 @@ bench-all: harness
 	@.ci/benchmarks $(ONLY)
 
 ## Run one of these measurements:
+##   backlog     a bulk load that outruns the standbys for LOAD=300 seconds, with and without flow control (up to 60 GB of disk)
 ##   calm        a healthy cluster on one saturated CPU, with four loads of LOAD=300 seconds, and a failover at the end
 ##   growth      switchovers and crashes with a replay backlog, a bulk load, 20,000 tables, 10 GB and more, beside a script (60 GB of disk)
 ##   idle        the memory, CPU time and log entries of an idle cluster
@@ -156,6 +157,7 @@ LOAD ?= 300
 TO ?= 18
 RESTORES ?= 3
 VISITS ?= 100000
+options_backlog = --load-seconds $(LOAD) $(if $(ONLY),--only "$(ONLY)")
 options_calm = --mode $(MODE) --load-seconds $(LOAD)
 options_growth = --trials $(TRIALS) $(if $(ONLY),--only "$(ONLY)")
 options_partial = --trials $(TRIALS)

@@ -44,6 +44,14 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
             std::time::Duration::from_millis(ms).as_secs_f64(),
         );
     }
+    out.gauge(
+        "matriarch_flow_control",
+        "State of flow control: 0 idle, 1 delaying the heaviest writers, 2 suspended because that has not helped.",
+        health.flow_control.map_or(0_u8, |state| match state {
+            matriarch_core::cluster::FlowState::Delaying => 1,
+            matriarch_core::cluster::FlowState::Ineffective => 2,
+        }),
+    );
     if let Some(backups) = &health.backups {
         for (name, help, ms) in [
             (

@@ -34,15 +34,20 @@ unsafe extern "C" {
 static mut FUNCTIONS: [*const (); 17] = [null(); 17];
 static mut NEXT_SEND: *const () = null();
 
-/// Whether this library was loaded in the place of `libpqwalreceiver`.
-pub(crate) unsafe fn is_stand_in() -> bool {
+/// The path by which this library was loaded; empty if that is unknown.
+pub(crate) unsafe fn own_file() -> &'static CStr {
     let mut information = [null(); 4];
     unsafe {
-        dladdr(on_send as Send as *const (), &mut information) != 0
-            && CStr::from_ptr(information[0])
-                .to_bytes()
-                .ends_with(b"/libpqwalreceiver.so")
+        match dladdr(on_send as Send as *const (), &mut information) {
+            0 => c"",
+            _ => CStr::from_ptr(information[0]),
+        }
     }
+}
+
+/// Whether this library was loaded in the place of `libpqwalreceiver`.
+pub(crate) unsafe fn is_stand_in() -> bool {
+    unsafe { own_file().to_bytes().ends_with(b"/libpqwalreceiver.so") }
 }
 
 /// Loads the real library. Any process but a subscription's worker then uses that alone.

@@ -18,6 +18,7 @@
 #![cfg(not(test))]
 #![no_std]
 
+mod brake;
 mod feedback;
 mod login;
 mod prepared_locks;
@@ -152,6 +153,7 @@ unsafe extern "C" fn _PG_init() {
         login::await_standby();
         session_state::install();
         reset::install();
+        brake::install();
         RegisterXactCallback(on_transaction_event, null_mut());
         NEXT_EXECUTOR_START = ExecutorStart_hook.unwrap_or(standard_ExecutorStart);
         ExecutorStart_hook = Some(on_executor_start);
@@ -233,6 +235,11 @@ unsafe fn deliver_deferred() -> bool {
 
 unsafe extern "C" fn on_transaction_event(event: c_int, _: Pointer) {
     unsafe {
+        match event {
+            XACT_EVENT_COMMIT => brake::note_commit(),
+            XACT_EVENT_ABORT => brake::note_abort(),
+            _ => {}
+        }
         match event {
             // A transaction that has written nothing does not wait.
             XACT_EVENT_PRE_COMMIT if GetTopTransactionIdIfAny() == 0 => {}

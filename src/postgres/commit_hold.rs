@@ -13,6 +13,7 @@ use crate::conf::syntax;
 use crate::{Postgres, PostgresError, Session, files};
 use matriarch_base::proc::Process;
 use matriarch_core::cluster::NEWEST_TESTED;
+use matriarch_core::decide::flow_control::Brake;
 use nix::sys::signal::{SIGHUP, kill};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, Pid, access};
@@ -33,6 +34,8 @@ const STAND_IN_DIR: &str = "matriarch_hold.d";
 const STAND_IN_FILE: &str = "libpqwalreceiver.so";
 const SEARCH_PATH: &str = "dynamic_library_path";
 const SETTINGS_FILE: &str = "matriarch_hold.conf";
+/// See `src/hold/brake.rs`.
+const BRAKE_FILE: &str = "matriarch_hold.brake";
 const HEAD: &str = "# Written by Matriarch. Reload PostgreSQL if you remove this directory.\n";
 pub(crate) const PARAMETER: &str = "session_preload_libraries";
 
@@ -193,6 +196,28 @@ impl CommitHold {
                 files::replace_changed(&hold.settings_file(), text, hold.postgres.owner())?;
             }
             Ok(())
+        })
+        .await
+    }
+
+    /// Applies a brake for the next few seconds, or releases it.
+    pub async fn set_brake(&self, brake: Option<Brake>) -> Result<(), PostgresError> {
+        self.blocking(move |hold| {
+            let file = hold.dir.join(BRAKE_FILE);
+            let Some(brake) = brake else {
+                return files::remove_file(&file);
+            };
+            let fields = [
+                matriarch_base::clock::wall_ms(),
+                brake.large,
+                brake.small,
+                brake.longest_ms,
+            ];
+            files::replace_without_sync(
+                &file,
+                fields.map(u64::to_ne_bytes).as_flattened(),
+                hold.postgres.owner(),
+            )
         })
         .await
     }

@@ -28,6 +28,7 @@ mod external_dirs;
 mod external_stop;
 mod failsafe;
 mod fence_notification;
+mod flow_control;
 mod frozen;
 mod hang;
 mod health;

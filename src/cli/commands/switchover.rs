@@ -111,6 +111,10 @@ impl Switchover {
             ))?;
             if risks_loss(&reply) {
                 console.note("note: use `failover --accept-data-loss` to accept the loss");
+            } else if reply.text.ends_with("no good candidates have been found") {
+                console.note(
+                    "note: `matriarch status` and `matriarch explain` show why a member cannot be promoted",
+                );
             }
             return Ok(CommandStatus::Refused);
         }

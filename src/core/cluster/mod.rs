@@ -67,9 +67,9 @@ pub use local_observations::{
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{
-    ArchiverStatus, Archiving, ClientAccess, ClientTls, Collations, Installation, MachineReset, Measurements,
-    Monitoring, PgbouncerStatus, ServerMeasurements, SetAside, UncoveredSessions, UnmanagedParameters, Usage,
-    VipFailure,
+    ArchiverStatus, Archiving, ClientAccess, ClientTls, Collations, FlowState, Installation, MachineReset,
+    Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, SetAside, UncoveredSessions,
+    UnmanagedParameters, Usage, VipFailure,
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

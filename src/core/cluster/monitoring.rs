@@ -176,6 +176,28 @@ pub struct PgbouncerStatus {
     pub is_up: Option<bool>,
 }
 
+/// What a primary does about the replay backlog of its standbys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FlowState {
+    /// It delays the sessions that write the most WAL.
+    Delaying,
+    /// That has not helped.
+    Ineffective,
+}
+
+impl FlowState {
+    /// For people.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Delaying => "flow control is delaying the heaviest writers",
+            Self::Ineffective => {
+                "flow control is suspended, because delaying commits has not reduced the backlog"
+            }
+        }
+    }
+}
+
 /// Values that a node measures periodically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -242,6 +264,9 @@ pub struct Measurements {
     /// The suspended processes of its server, such as `checkpointer (PID 4711)`; a few at most.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<String>,
+    /// `None` unless it is the primary, and its standbys have too much WAL to replay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flow_control: Option<FlowState>,
     /// Why new sessions of its server do not load the library of the commit hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hold_error: Option<String>,

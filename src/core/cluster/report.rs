@@ -198,6 +198,9 @@ pub struct PostgresReport {
     pub replayed_timestamp: Option<String>,
     /// Standby: replay is paused.
     pub replay_paused: bool,
+    /// Standby: replay waits for a query.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_replay_blocked: bool,
     /// Standby: how fast it replays WAL while it has any to replay, bytes per second; `None` until that has been measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay_rate: Option<u64>,

@@ -52,6 +52,10 @@ macro_rules! settings_table {
                 long transactions on the primary are awaited. Those that are left are terminated. Seconds."]
             switchover_grace_ms: u64 = reader.duration_ms(key);
 
+            ["maximum_failover_time", Seconds, Default("30"), "While the best standby would need longer than this to replay its WAL, \
+                the primary delays the sessions that write the most WAL. Seconds; 0 disables this flow control."]
+            maximum_failover_time_ms: u64 = reader.duration_ms(key);
+
             ["primary_hang_timeout", Seconds, Default("10"), "Time a primary may fail a self-test (a disk write, a query, \
                 a new connection, or replication to its standbys) before it is replaced. Seconds; 0 disables all replacements of a \
                 running primary except for disk errors. If not set, it is at least ttl."]

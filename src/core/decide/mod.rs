@@ -15,6 +15,7 @@ mod differences;
 pub mod drain;
 pub mod duty;
 pub mod fence;
+pub mod flow_control;
 mod followers;
 pub mod fragment;
 pub mod impaired;

@@ -2,7 +2,7 @@
 
 use super::{Evidence, list, running, server, size};
 use crate::cluster::{
-    Code, Condition, Fitness, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic,
+    Code, Condition, Fitness, FlowState, LASTING_MS, MemberName, Pause, Report, Severity, Test, Topic,
 };
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::redo;
@@ -160,6 +160,7 @@ pub(super) fn predict_time(
         successors.filter_map(|(report, postgres)| Some((report.member(), redo::backlog(postgres)?)));
     let (name, (bytes, ms)) = backlogs.max_by_key(|(_, (bytes, ms))| (ms.unwrap_or(u64::MAX), *bytes))?;
     let cause = format!("{name} has {} of WAL to replay", size(bytes));
+    let remedy = flow_control(evidence).map_or_else(String::new, |state| format!("; {}", state.text()));
     let total_ms = ms.map(|ms| ms.saturating_add(PROMOTION_MS));
     let time = total_ms.map(|ms| match ms {
         0..10_000 => format!("about {}.{} s", ms / 1_000, ms % 1_000 / 100),
@@ -170,7 +171,7 @@ pub(super) fn predict_time(
             Some(time) => format!("so a failover could take {time}"),
             None => "which could delay a failover; its replay rate has not been measured".to_owned(),
         };
-        let text = format!("it has {} of WAL to replay, {effect}", size(bytes));
+        let text = format!("it has {} of WAL to replay, {effect}{remedy}", size(bytes));
         found.push(Condition::new(Code::FailoverSlow, text).on(name));
     }
     let text = match time {
@@ -178,7 +179,11 @@ pub(super) fn predict_time(
         Some(time) if ms < Some(PROMOTION_MS) => format!("{time} after the failure is detected"),
         Some(time) => format!("{time} after the failure is detected: {cause}"),
     };
-    Some((total_ms, text))
+    Some((total_ms, text + &remedy))
+}
+
+pub(super) fn flow_control(evidence: &Evidence<'_>) -> Option<FlowState> {
+    evidence.leader()?.monitoring.measurements.as_ref()?.flow_control
 }
 
 /// Reports a delayed standby that commits would wait for.

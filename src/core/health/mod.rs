@@ -58,6 +58,9 @@ pub struct Health {
     /// The same with its cause, for display; `None` without a primary and a standby that may be promoted.
     #[serde(default)]
     pub failover_time: Option<String>,
+    /// `None` unless the primary delays writers, or has tried to.
+    #[serde(default)]
+    pub flow_control: Option<crate::cluster::FlowState>,
     /// The state of WAL archiving, for display.
     pub archive: String,
     /// The backups; `None` unless the primary has a repository.
@@ -234,6 +237,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         resources: answer(Topic::Resources, resources::summary(&found)),
         failover_ms: failover_ms.flatten(),
         failover_time,
+        flow_control: failover::flow_control(&evidence),
         archive: durability::archive_summary(&evidence),
         backups: backup::summary(&evidence),
         vip: writes::vip_summary(&evidence),

@@ -470,6 +470,7 @@ impl Core {
             report.replayed = probe.replayed;
             report.replayed_timestamp.clone_from(&probe.replayed_timestamp);
             report.replay_paused = probe.replay_paused;
+            report.is_replay_blocked = probe.replay_conflict;
             report.replay_rate = self.replay_rate.get();
             let state = match (probe.is_streaming(), probe.restores) {
                 (true, _) => Some("streaming"),

@@ -4,6 +4,7 @@ mod archiving;
 mod collations;
 mod commit_hold;
 mod daemon_start;
+mod flow_control;
 mod installation;
 mod logins;
 mod orphans;
@@ -26,6 +27,7 @@ use matriarch_core::cluster::{
     RotationStage, Settings, State, Topic,
 };
 use matriarch_core::config::Config;
+use matriarch_core::decide::flow_control::Replay;
 use matriarch_core::decide::slots::is_promotable;
 use matriarch_core::node::Observation;
 use matriarch_postgres::{Postgres, Probe};
@@ -53,6 +55,7 @@ pub(super) struct Monitor {
     installation: Periodic<installation::InstalledServer>,
     hold_library: Periodic<commit_hold::HoldLibrary>,
     hold_coverage: Periodic<commit_hold::HoldCoverage>,
+    brakes: Periodic<flow_control::Brakes>,
     orphans: Periodic<orphans::Orphans>,
     side_dirs: Periodic<side_dirs::SideDirs>,
     subscriptions: Periodic<subscriptions::Subscriptions>,
@@ -79,6 +82,7 @@ impl Monitor {
             installation: Periodic::start(runtime, Default::default()),
             hold_library: Periodic::start(runtime, Default::default()),
             hold_coverage: Periodic::start(runtime, Default::default()),
+            brakes: Periodic::start(runtime, Default::default()),
             orphans: Periodic::start(runtime, orphans::Orphans),
             side_dirs: Periodic::start(runtime, Default::default()),
             subscriptions: Periodic::start(runtime, Default::default()),
@@ -122,6 +126,7 @@ impl Monitor {
             self.installation.update(input.clone(), observed.now),
             self.hold_library.update(input.clone(), observed.now),
             self.hold_coverage.update(input.clone(), observed.now),
+            self.brakes.update(input.clone(), observed.now),
             self.orphans.update(input.clone(), observed.now),
             self.side_dirs.update(input.clone(), observed.now),
             self.subscriptions.update(input.clone(), observed.now),
@@ -155,6 +160,7 @@ impl Monitor {
         let errors = [
             (self.logins.error(), Topic::Failover),
             (self.daemon_start.error(), Topic::Failover),
+            (self.brakes.error(), Topic::Failover),
             (self.scrubs.error(), Topic::Durability),
             (self.collations.error(), Topic::All),
             (self.installation.error(), Topic::All),
@@ -204,6 +210,7 @@ impl Monitor {
             rehearsed,
             scrub,
             rotation: self.rotation.value().cloned().flatten(),
+            flow_control: self.brakes.value().copied().flatten(),
             hold_error: self.hold_library.value().cloned().flatten(),
             uncovered: self.hold_coverage.value().cloned().flatten(),
             set_aside: self.side_dirs.value().cloned().unwrap_or_default(),
@@ -249,6 +256,10 @@ struct Input {
     peers: Vec<(MemberName, Endpoint)>,
     /// The servers that have the same history as this one, and do not delay their replay.
     copies: Vec<Endpoint>,
+    /// On the primary: the replay of its possible successors.
+    replays: Vec<Replay>,
+    /// Whether it prepares a planned stop, as far as the Raft leader knows.
+    is_preparing: bool,
     silent: Vec<orphans::Silent>,
     /// What a standby leader has received, while the upstream server has more.
     behind_upstream: Option<Lsn>,
@@ -303,6 +314,12 @@ impl Input {
                 is_in_line && postgres.state == PostgresState::Running && (is_holder(name) || follows);
             is_copy.then_some(state.member(name)?.info.postgres.clone()?)
         });
+        let successors = others.clone().filter(|_| is_holder(&observed.config.name));
+        let replays = successors.filter_map(|aged| Replay::of(&aged.report, state));
+        let is_preparing = observed.answer.digest.iter().any(|aged| {
+            *aged.report.member() == observed.config.name
+                && aged.report.preparation.as_ref().is_some_and(|it| !it.has_failed)
+        });
         let has_rotated = observed
             .settings
             .postgresql
@@ -354,6 +371,8 @@ impl Input {
             ],
             peers: peers.collect(),
             copies: copies.collect(),
+            replays: replays.collect(),
+            is_preparing,
             silent: orphans::Silent::all(observed),
             vip,
             has_vip: observed.monitoring.vip.is_some_and(|(_, is_here)| is_here),

@@ -10,6 +10,7 @@
     reason = "a measurement that cannot be made ends with its message"
 )]
 
+mod backlog;
 mod chart;
 mod cpu_saturation;
 mod growth;
@@ -90,6 +91,9 @@ struct Arguments {
     /// Measure switchovers and crashes of large or busy databases instead (60 GB of disk). The cold standby requires root.
     #[arg(long)]
     growth: bool,
+    /// Measure a bulk load that outruns the standbys' replay instead. It uses all but 8 GB of the disk at most.
+    #[arg(long)]
+    backlog: bool,
     /// Measure restores instead.
     #[arg(long)]
     restore: bool,
@@ -99,7 +103,7 @@ struct Arguments {
     /// Measure what saturated CPUs do to a healthy cluster instead.
     #[arg(long)]
     calm: bool,
-    /// With `--calm`: how long each load lasts.
+    /// With `--calm` or `--backlog`: how long each load lasts.
     #[arg(long, default_value_t = 300)]
     load_seconds: u64,
     /// How long an idle cluster is watched.
@@ -164,6 +168,9 @@ async fn measure(arguments: Arguments) {
     if let Some(to) = arguments.upgrade {
         println!("{}", upgrade::measure(&arguments, to).await);
         return;
+    }
+    if arguments.backlog {
+        return println!("{}", backlog::measure(&arguments).await);
     }
     if arguments.growth {
         return println!("{}", growth::measure(&arguments).await);

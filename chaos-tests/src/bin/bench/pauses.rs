@@ -64,7 +64,7 @@ pub(super) async fn connect(hosts: &[Ipv4Addr], port: u16) -> Option<Client> {
 }
 
 /// The longest time between two commits of a client that reconnects at once, in seconds, and the number of its commits.
-async fn pause(hosts: &[Ipv4Addr], port: u16, event: impl Future<Output = ()>) -> (f64, usize) {
+pub(super) async fn pause(hosts: &[Ipv4Addr], port: u16, event: impl Future<Output = ()>) -> (f64, usize) {
     let last = Cell::new(None);
     let longest = Cell::new(0);
     let commits = Cell::new(0);
@@ -100,7 +100,7 @@ async fn pause(hosts: &[Ipv4Addr], port: u16, event: impl Future<Output = ()>) -
     };
     tokio::select! {
         () = write => {}
-        done = tokio::time::timeout(Duration::from_secs(60), run) => done.expect("writes resume"),
+        done = tokio::time::timeout(Duration::from_secs(HEAL_S), run) => done.expect("writes resume"),
     }
     (seconds(longest.get()), commits.get())
 }
