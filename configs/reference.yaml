@@ -344,6 +344,8 @@ bootstrap:
     primary_stop_timeout: 0
     # Before a switchover or another planned stop of the primary, while it still serves: how long queries may block the replay of the standbys that are needed next, and then how long the long transactions on the primary are awaited. Those that are left are terminated. Seconds.
     switchover_grace: 5
+    # While the best standby would need longer than this to replay its WAL, the primary delays the sessions that write the most WAL. Seconds; 0 disables this flow control.
+    maximum_failover_time: 30
     # Time a primary may fail a self-test (a disk write, a query, a new connection, or replication to its standbys) before it is replaced. Seconds; 0 disables all replacements of a running primary except for disk errors. If not set, it is at least ttl.
     primary_hang_timeout: 10
     # Minimum time between two replacements of a running primary because of the same kind of fault. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
