@@ -144,6 +144,7 @@ bench-all: harness
 ## Run one of these measurements:
 ##   backlog     a bulk load that outruns the standbys for LOAD=300 seconds, with and without flow control (up to 60 GB of disk)
 ##   calm        a healthy cluster on one saturated CPU, with four loads of LOAD=300 seconds, and a failover at the end
+##   clone       a delta restore of a standby beside pg_basebackup; SCALE=683 uses 10 GB of data (60 GB of disk)
 ##   growth      switchovers and crashes with a replay backlog, a bulk load, 20,000 tables, 10 GB and more, beside a script (60 GB of disk)
 ##   idle        the memory, CPU time and log entries of an idle cluster
 ##   partial     a hung disk, a lost link and other partial failures, beside Patroni (7 minutes per trial). Requires root.
@@ -159,6 +160,7 @@ RESTORES ?= 3
 VISITS ?= 100000
 options_backlog = --load-seconds $(LOAD) $(if $(ONLY),--only "$(ONLY)")
 options_calm = --mode $(MODE) --load-seconds $(LOAD)
+options_clone = --scale $(SCALE) --trials $(RESTORES)
 options_growth = --trials $(TRIALS) $(if $(ONLY),--only "$(ONLY)")
 options_partial = --trials $(TRIALS)
 options_proxy = --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")

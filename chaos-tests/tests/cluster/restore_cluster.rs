@@ -296,6 +296,18 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
 
     let standby = cluster.others(cluster.await_converged(RETURN_S).await)[0];
     cluster.sql("ALTER SYSTEM SET temp_buffers = '11MB'").await;
+    // An open file keeps its inode from being used for another.
+    let mut table_files = Vec::new();
+    for table in [
+        "'pg_proc'",
+        "(SELECT min(oid) FROM pg_class WHERE reltablespace NOT IN (0, 1664) AND relkind = 'r')",
+    ] {
+        let path = cluster
+            .sql(&format!("SELECT pg_relation_filepath({table})"))
+            .await;
+        let path = cluster.nodes[standby].data_dir().join(path);
+        table_files.push((std::fs::File::open(&path).unwrap(), path));
+    }
     let before = cluster.nodes[standby].log().len();
     run(
         &cluster,
@@ -317,6 +329,9 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
         })
         .await;
     expect_everywhere(&cluster, COUNT, "1002").await;
+    for (file, path) in &table_files {
+        assert!(is_same_file(file, path), "{} was not reused", path.display());
+    }
     assert_eq!(
         cluster.nodes[standby]
             .postgres
@@ -561,6 +576,45 @@ fn restore_plainly(cluster: &TestCluster) -> String {
     let rows = plain::run("psql", &["-h", &host, "-U", "postgres", "-XAtc", COUNT]);
     plain::stop(&dir);
     rows.trim().to_owned()
+}
+
+fn is_same_file(file: &std::fs::File, path: &std::path::Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    file.metadata().unwrap().ino() == path.metadata().unwrap().ino()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_clone_is_resumed_and_its_damage_is_repaired() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
+        return;
+    }
+    let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
+    cluster.use_repository(None);
+    let primary = start(&mut cluster).await;
+    cluster
+        .sql("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 1000)")
+        .await;
+    run(&cluster, primary, 0, &["backup", "now", "--full"]).await;
+    let standby = cluster.others(primary)[0];
+    let [intact, damaged] = [
+        cluster.sql("SELECT pg_relation_filepath('pg_proc')").await,
+        cluster.sql("SELECT pg_relation_filepath('t')").await,
+    ];
+    let node = &mut cluster.nodes[standby];
+    node.terminate();
+    node.await_exit().await;
+    let (data, before) = (node.data_dir(), node.log().len());
+    let file = std::fs::File::open(data.join(&intact)).unwrap();
+    let length = std::fs::read(data.join(&damaged)).unwrap().len();
+    std::fs::write(data.join(&damaged), vec![0; length]).unwrap();
+    std::fs::remove_file(data.join("global/pg_control")).unwrap();
+    std::fs::remove_file(data.join("PG_VERSION")).unwrap();
+    std::fs::rename(&data, data.with_added_extension("matriarch-new")).unwrap();
+    node.start();
+    cluster.await_streaming(standby, RETURN_S).await;
+    expect_everywhere(&cluster, "SELECT count(*) FROM t", "1000").await;
+    let log = cluster.nodes[standby].log_since(before);
+    assert!(is_same_file(&file, &data.join(&intact)), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -88,6 +88,8 @@ pub struct Source {
     pub methods: Vec<String>,
     /// Whether an operator or a setting allows removing the old data first if there is no room for both.
     pub may_remove: bool,
+    /// Whether a restore from the repository may overwrite the old data.
+    pub reuses_old: bool,
     /// Whether the old data is never removed: it has commits that the source lacks, or the source is another database cluster.
     pub keeps_old: bool,
     /// A replication slot to create on the server if it is missing.

@@ -11,7 +11,7 @@ const LEAST_STEP: u64 = 1 << 20;
 /// There is no rate until replay has worked for so long, ms.
 const LEAST_MS: u64 = 200;
 /// After so much work, the earlier measurements count half, ms.
-const HALF_LIFE_MS: u64 = 10_000;
+const HALF_LIFE_MS: u64 = 40_000;
 
 /// The measurements of this run of the daemon.
 #[derive(Debug, Default)]

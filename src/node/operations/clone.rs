@@ -1,8 +1,8 @@
 //! Replaces the data by a copy of another server's, or by a backup: by the replica methods in their order, until one succeeds.
 //!
 //! Begins where there is no data, or data that cannot follow the primary. The ledger names the new copy before anything is
-//! touched. The old data is kept until the copy is complete, unless an operator's command asks for it; an interrupted copy is made
-//! again. A method whose copies never came to stream is skipped.
+//! touched. The old data is kept until the copy is complete, unless an operator's command or a delta restore uses it. Only a restore
+//! is resumed after an interruption. A method whose copies never came to stream is skipped.
 
 use super::blocking;
 use crate::node::postgres_ops::PostgresOps;
@@ -45,7 +45,11 @@ pub(super) async fn clone(
             (None, Some(at)) if is_repository => {
                 progress.send_replace(Some("from the backup repository".to_owned()));
                 ops.repository()?
-                    .restore_standby(at, from.system_id, from.repository.unwrap_or_default())
+                    .restore_standby(
+                        at,
+                        from.system_id,
+                        (from.repository.unwrap_or_default(), from.reuses_old),
+                    )
                     .await
             }
             (Some(command), at) => {
@@ -230,6 +234,7 @@ mod tests {
                 made,
                 methods: Vec::new(),
                 may_remove: false,
+                reuses_old: false,
                 keeps_old: false,
                 slot: None,
             };

@@ -58,12 +58,12 @@ pub struct RestoredBackup {
 
 impl Repository {
     /// Restores the newest backup from which the archive, and then the server at `from`, lead to `timeline`. The
-    /// former data is moved aside only once there is such a backup.
+    /// former data is moved aside only once there is such a backup; with `reuses_old`, it is then overwritten.
     pub async fn restore_standby(
         &self,
         from: &Endpoint,
         system_id: Option<u64>,
-        timeline: Timeline,
+        (timeline, reuses_old): (Timeline, bool),
     ) -> Result<(), Failure> {
         self.configure().await?;
         let stanza = self
@@ -126,7 +126,7 @@ impl Repository {
             .blocking(|postgres| postgres.old_data().move_aside())
             .await?;
         let first = backup.timeline;
-        self.fill(&backup.label, &spaces, move |postgres, data| {
+        self.fill(&backup.label, &spaces, reuses_old, move |postgres, data| {
             for (path, bytes) in current {
                 files::remove_file(&data.join(&path))?;
                 files::create(&data.join(path), bytes, postgres.owner())?;
@@ -158,11 +158,18 @@ impl Repository {
         &self,
         label: &str,
         spaces: &[Tablespace],
+        reuses_old: bool,
         adjust: impl FnOnce(&Postgres, &Path) -> Result<(), PostgresError> + Send + 'static,
     ) -> Result<(), Failure> {
         let new_data = self.postgres.new_data();
-        let (data, layout) = new_data.stage(spaces).await?;
-        if let Err(why) = self.restore(label, &data, &layout.fresh, Vec::new()).await {
+        let (data, layout, is_delta) = new_data.stage_for_delta(spaces, reuses_old).await?;
+        let mut options = Vec::from_iter(is_delta.then(|| "--delta".to_owned()));
+        // No server runs on this node.
+        if !self.config.options.contains_key("process-max") {
+            let processes = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
+            options.push(format!("--process-max={processes}"));
+        }
+        if let Err(why) = self.restore(label, &data, &layout.fresh, options).await {
             new_data.unstage(&data, &layout).await?;
             return Err(why);
         }
@@ -299,7 +306,7 @@ impl Repository {
                 catalog.timeline
             );
             let restored = match self.tablespaces(&backup.label).await {
-                Ok(spaces) => self.fill(&backup.label, &spaces, adjust.clone()).await,
+                Ok(spaces) => self.fill(&backup.label, &spaces, false, adjust.clone()).await,
                 Err(why) => Err(why),
             };
             match restored {

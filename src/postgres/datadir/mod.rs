@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`side_dirs`] | where every other data directory is, what it is for, and which ones exist |
 //! | [`contents`], [`control`] | what the node's own holds |
-//! | [`new_data`], [`initdb`], [`base_backup`], [`copy_command`], [`recovery`], [`rewind`] | fill or rewrite it, and sync the result |
+//! | [`new_data`], [`initdb`], [`base_backup`], [`delta`], [`copy_command`], [`recovery`], [`rewind`] | fill or rewrite it, and sync the result |
 //! | [`access`], [`scrub`], [`pages`], [`other_copies`], [`status_logs`] | whether it is usable and intact |
 //! | [`node_files`] | the files in it that neither a clone nor a rewind may replace |
 //! | [`own_logs`] | the server's log files in it, across a rewind |
@@ -20,6 +20,7 @@ pub(super) mod base_backup;
 pub(super) mod contents;
 pub(super) mod control;
 pub(super) mod copy_command;
+mod delta;
 pub(super) mod exchange;
 pub(super) mod external_dirs;
 pub(super) mod initdb;

@@ -94,6 +94,9 @@ struct Arguments {
     /// Measure a bulk load that outruns the standbys' replay instead. It uses all but 8 GB of the disk at most.
     #[arg(long)]
     backlog: bool,
+    /// Measure the two methods of `reinit` instead.
+    #[arg(long)]
+    clone: bool,
     /// Measure restores instead.
     #[arg(long)]
     restore: bool,
@@ -171,6 +174,12 @@ async fn measure(arguments: Arguments) {
     }
     if arguments.backlog {
         return println!("{}", backlog::measure(&arguments).await);
+    }
+    if arguments.clone {
+        return println!(
+            "{}",
+            restore::measure_clones(arguments.trials, arguments.scale).await
+        );
     }
     if arguments.growth {
         return println!("{}", growth::measure(&arguments).await);

@@ -69,6 +69,45 @@ async fn pause(cluster: &mut TestCluster, event: impl AsyncFnOnce(&mut TestClust
     seconds(ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0))
 }
 
+/// The time from `reinit` until the member streams again, after 1 % of the rows have changed since the backup.
+pub(crate) async fn measure_clones(trials: usize, scale: u32) -> String {
+    let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
+    cluster.use_repository(None);
+    let primary = start(&mut cluster).await;
+    fill(&cluster, primary, &scale.to_string()).await;
+    cluster.await_converged(HEAL_S).await;
+    command(&cluster, &["backup", "now", "--full"]).await;
+    let client = super::pauses::connect(
+        &[cluster.nodes[primary].ip],
+        matriarch_chaos::addresses::POSTGRES_PORT,
+    )
+    .await;
+    let change = format!("UPDATE pgbench_accounts SET abalance = 1 WHERE aid <= {scale}000");
+    client.unwrap().batch_execute(&change).await.expect("the update");
+    let standby = cluster.others(primary)[0];
+    let scope = cluster.patroni_field(standby, "/patroni/scope").await;
+    let mut text = "| method | until the member streams, s |\n|---|---|\n".to_owned();
+    for (method, option) in [("delta restore", None), ("pg_basebackup", Some("--from-leader"))] {
+        let mut times = Vec::new();
+        for _ in 0..trials {
+            cluster.await_converged(HEAL_S).await;
+            let words = [
+                "reinit",
+                &scope,
+                &cluster.nodes[standby].name,
+                "--force",
+                "--wait",
+            ];
+            let begun = boot_ns();
+            command(&cluster, &Vec::from_iter(words.into_iter().chain(option))).await;
+            cluster.await_streaming(standby, HEAL_S).await;
+            times.push(seconds(boot_ns() - begun));
+        }
+        text += &format!("| {method} | {} |\n", spread(&times));
+    }
+    text
+}
+
 /// The table for docs/benchmarks.md.
 pub(crate) async fn measure(trials: usize, scale: u32) -> String {
     let mut cluster = TestCluster::new(

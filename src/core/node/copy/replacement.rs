@@ -9,6 +9,7 @@ use super::rebuild::{rewind_source, why_no_rebuild};
 use super::{DataCopy, Relation, ReportedEnd};
 use crate::backoff::Backoff;
 use crate::cluster::{ClusterRole, Endpoint, EpochClaim, Failure, Incarnation, Moment, RewindSource, WalEnd};
+use crate::decide::view;
 use crate::node::action::Action;
 use crate::node::ledger::{DataOperation, LedgerRecord};
 use crate::node::next::Step;
@@ -194,6 +195,10 @@ impl Replacement {
         }
         if !from_leader && observed.has_backup() {
             source.repository = observed.state.timeline();
+            let has_other_standby = observed
+                .others()
+                .any(|it| view::streams(it, observed.state.epoch));
+            source.reuses_old = !source.keeps_old && (source.may_remove || has_other_standby);
         }
         Some(source)
     }
@@ -208,6 +213,7 @@ impl Replacement {
             made: self.copies,
             methods: methods.unwrap_or_default(),
             may_remove: false,
+            reuses_old: false,
             keeps_old: false,
             slot: None,
             repository: None,
