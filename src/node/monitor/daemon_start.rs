@@ -111,7 +111,9 @@ fn file_changes(running: &Config) -> Obstacles {
     };
     let mut file = loaded.config;
     // `run --witness` ignores the section.
-    file.postgresql = file.postgresql.filter(|_| running.postgresql.is_some());
+    if running.postgresql.is_none() {
+        file.postgresql = None;
+    }
     let reloaded = config::reread(running, file.clone()).config;
     let pending = config::reread(&reloaded, file).needs_restart;
     Obstacles {

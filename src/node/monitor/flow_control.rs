@@ -35,7 +35,10 @@ impl Check for Brakes {
     }
 
     async fn run(&mut self, input: &Arc<Input>) -> Result<Self::Value, Failure> {
-        let primary = input.server.as_ref().filter(|(_, probe)| !probe.in_recovery);
+        let primary = input
+            .server
+            .as_ref()
+            .filter(|(_, probe)| input.is_holder && !probe.in_recovery);
         let Some(hold) = primary.and_then(|(ops, _)| ops.commit_hold.as_ref()) else {
             self.control = FlowControl::default();
             return Ok(None);

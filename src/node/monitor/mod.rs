@@ -256,7 +256,7 @@ struct Input {
     peers: Vec<(MemberName, Endpoint)>,
     /// The servers that have the same history as this one, and do not delay their replay.
     copies: Vec<Endpoint>,
-    /// On the primary: the replay of its possible successors.
+    /// The replay of the other members that may be promoted.
     replays: Vec<Replay>,
     /// Whether it prepares a planned stop, as far as the Raft leader knows.
     is_preparing: bool,
@@ -314,8 +314,7 @@ impl Input {
                 is_in_line && postgres.state == PostgresState::Running && (is_holder(name) || follows);
             is_copy.then_some(state.member(name)?.info.postgres.clone()?)
         });
-        let successors = others.clone().filter(|_| is_holder(&observed.config.name));
-        let replays = successors.filter_map(|aged| Replay::of(&aged.report, state));
+        let replays = others.clone().filter_map(|aged| Replay::of(&aged.report, state));
         let is_preparing = observed.answer.digest.iter().any(|aged| {
             *aged.report.member() == observed.config.name
                 && aged.report.preparation.as_ref().is_some_and(|it| !it.has_failed)

@@ -19,7 +19,7 @@ impl NewData {
             Some(layout) => (self.staging().path().to_owned(), layout),
             None => self.stage(spaces).await?,
         };
-        if let Some(old) = self.postgres.old_data().newest()?.filter(|_| reuses_old) {
+        if reuses_old && let Some(old) = self.postgres.old_data().newest()? {
             self.take_tables(&old, &target, &layout)?;
         }
         let is_delta = files::try_exists(&target.join(BASE))?;
