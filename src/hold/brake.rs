@@ -1,6 +1,6 @@
 //! Delays a session that writes WAL faster than the daemon allows (`docs/design.md`, "Flow control").
 //!
-//! The delay follows the commit and the release of its locks, and precedes the response. So it holds up nobody else, and a pooler cannot pass
+//! The delay follows the commit and the release of its locks, and precedes the response. So it blocks no other session, and a pooler cannot pass
 //! it on to another client.
 
 use crate::feedback::own_file;
